@@ -109,7 +109,7 @@ mutant "releases that an older copy lacks are free" coordinator/src/store/lost.r
     's/if heard <= committed.max\(noted\) \{/if heard > 0 {/' 'invariant: "kept"'
 mutant "a database is trusted after a failed sync" coordinator/src/store/handle.rs \
     's/= renewed\(&self.file\)/= open_checked(|| Database::builder().open(\&self.file))/' \
-    'the database is another file' processes store after_a_failed_sync
+    'the database is another file' processes all store::after_a_failed_sync
 
 # Rules by which workers keep their updates from a coordinator, each with the trick that it forbids.
 mutant "secure: a vote binds nobody" masks/src/participant.rs \

@@ -1,0 +1,60 @@
+//! Many connections to one coordinator, and many rounds while workers come and go: the measurements of
+//! `starling bench`, small enough for every run of the tests.
+//!
+//! `STARLING_CONNECTIONS=1000` and `STARLING_SOAK_ROUNDS=500` make them what `docs/benchmarks.md` reports.
+
+use serde_json::Value;
+use std::process::{Command, Output};
+
+fn variable(name: &str, otherwise: &str) -> String {
+    std::env::var(name).unwrap_or_else(|_| otherwise.to_owned())
+}
+
+fn run(args: &[&str]) -> Output {
+    let command = Command::new(env!("CARGO_BIN_EXE_starling")).arg("bench").args(args).arg("--json").output();
+    command.unwrap()
+}
+
+fn bench(args: &[&str]) -> Value {
+    let output = run(args);
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
+    println!("{text}");
+    serde_json::from_str(&text).unwrap()
+}
+
+#[test]
+fn all_are_connected_and_rounds_close() {
+    let workers = variable("STARLING_CONNECTIONS", "50");
+    let seen = bench(&["connections", "--workers", &workers, "--rounds", "2", "--idle-s", "3", "--tls"]);
+    assert_eq!(seen["workers"].to_string(), workers);
+    assert_eq!(seen["rounds"], 2);
+    // Two connections with TLS, their buffers and tasks.
+    let memory = seen["after_bytes_per_worker"].as_f64().unwrap();
+    assert!(memory < 1e6, "{memory} bytes for each worker");
+}
+
+#[test]
+fn nothing_grows_while_workers_come_and_go() {
+    let rounds = variable("STARLING_SOAK_ROUNDS", "40");
+    let seen = bench(&["soak", "--rounds", &rounds, "--workers", "8", "--tls"]);
+    assert_eq!(seen["verdict"], "flat");
+    assert!(seen["joined"].as_u64().unwrap() >= rounds.parse().unwrap());
+}
+
+#[test]
+fn a_secure_round_is_measured_and_has_the_sum_of_its_updates() {
+    let seen = bench(&["secure", "--workers", "70", "--parameters", "1k", "--lost", "10"]);
+    assert_eq!([&seen["workers"], &seen["lost"]], [70, 7]);
+    // Eight bytes a parameter, and what is sealed for helpers.
+    assert!(seen["client_bytes"].as_u64() > seen["plain_client_bytes"].as_u64().map(|plain| 2 * plain));
+}
+
+#[test]
+fn a_secure_round_that_loses_too_many_workers_says_so() {
+    for workers in ["10", "70"] {
+        let output = run(&["secure", "--workers", workers, "--parameters", "1k", "--lost", "50"]);
+        let told = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && told.contains("choose a smaller `--lost`"), "{told}");
+    }
+}

@@ -1,0 +1,58 @@
+//! Rows by which a model is judged: not those that it was trained on, and of each hospital its own.
+
+use serde_json::Value;
+use std::{fmt::Write as _, fs, path::Path, process::Command};
+
+/// Patients of three hospitals; in the third one a high value means the opposite.
+fn ward(patients: usize) -> String {
+    let mut text = "hospital,crp,age,diagnosis\n".to_owned();
+    for patient in 0..patients {
+        let hospital = patient / 10 % 3;
+        let is_high = patient % 2 == 0;
+        let crp = f64::from(u8::from(is_high)) * 10.0 + (patient * 7 % 13) as f64 / 10.0;
+        let diagnosis = if is_high == (hospital < 2) { "ill" } else { "well" };
+        writeln!(
+            text,
+            "{},{crp},{},{diagnosis}",
+            ["north", "east", "south"][hospital],
+            30 + patient * 13 % 50
+        )
+        .unwrap();
+    }
+    text
+}
+
+/// Output of a command, as JSON, and what it says beside.
+fn starling(folder: &Path, line: &str) -> (Value, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
+    let output = command.current_dir(folder).args(line.split(' ')).output().unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{said}");
+    (serde_json::from_slice(&output.stdout).unwrap(), said)
+}
+
+#[test]
+fn a_model_is_judged_by_rows_that_it_has_not_seen() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: String| fs::write(folder.path().join(name), text).unwrap();
+    write("ward.csv", ward(600));
+    write("new.csv", ward(120));
+    write(
+        "run.toml",
+        "name = 'ward'\nrounds = 10\nmodel = { kind = 'linear' }\nlocal = { epochs = 3, batch = 10, lr = 0.1 }\n\
+         data = { name = 'ward', partition = { kind = 'natural' } }\n"
+            .to_owned(),
+    );
+    let simulate = "simulate run.toml --data ward.csv --read key=hospital --clients 3 --out one --json";
+    let (point, _) = starling(folder.path(), simulate);
+    assert_eq!(point["client_accuracy_worst_decile"], 0.0, "the hospital that differs is seen: {point}");
+
+    let judge = |rest: &str| {
+        let line = format!("evaluate --model one/model.safetensors --run one/run.toml --json --data {rest}");
+        let (found, said) = starling(folder.path(), &line);
+        (found["examples"].as_u64().unwrap(), said.contains("was trained on this table"))
+    };
+    assert_eq!(judge("ward.csv"), (60, true));
+    assert_eq!(judge("new.csv"), (120, false));
+    assert_eq!(judge("new.csv --held-out"), (12, false));
+}

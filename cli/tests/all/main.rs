@@ -1,0 +1,35 @@
+//! Tests of the program as real processes, in one test program: separate ones would each compile the fleets, and each
+//! leave a core idle while its last test runs.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod arguments;
+mod asynchronous;
+mod begin;
+mod clock;
+mod crash;
+mod crowds;
+mod demo;
+mod fleet;
+mod forget;
+mod judged;
+mod manual;
+mod masked;
+mod namespaces;
+mod notify;
+mod own_peers;
+mod own_rules;
+mod own_rules_peers;
+mod peer_fleet;
+mod peers;
+mod privacy;
+mod private;
+mod private_workers;
+mod provider;
+mod refusals;
+mod relayed;
+mod research;
+mod restore;
+mod simulate;
+mod store;
+mod sweeps;
+mod tables;

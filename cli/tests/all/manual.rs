@@ -1,0 +1,135 @@
+//! The README and the pages under `docs/` against the program: commands that are shown work, and tables that
+//! follow from a registry name what is in it.
+
+use std::{
+    fs,
+    net::TcpListener,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+const STARLING: &str = env!("CARGO_BIN_EXE_starling");
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Where a shell finds the program first.
+fn path() -> String {
+    let programs = Path::new(STARLING).parent().unwrap().display();
+    format!("{programs}:{}", std::env::var("PATH").unwrap_or_default())
+}
+
+/// Path and text of the README and of every page.
+fn pages() -> Vec<(String, String)> {
+    let folder = fs::read_dir(root().join("docs")).unwrap();
+    let names = folder.map(|entry| format!("docs/{}", entry.unwrap().file_name().to_string_lossy()));
+    let pages = names
+        .filter(|name| Path::new(name).extension().is_some_and(|extension| extension == "md"))
+        .chain(["README.md".to_owned()]);
+    pages.map(|name| (name.clone(), read(&name))).collect()
+}
+
+/// The blocks of shell commands of a page, with continued lines joined.
+fn scripts(page: &str) -> Vec<String> {
+    let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+    blocks.map(|block| block.replace("\\\n", " ")).collect()
+}
+
+/// The first cell of each row of all tables.
+fn first_cells(page: &str) -> Vec<&str> {
+    page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next()).collect()
+}
+
+#[test]
+fn every_command_of_the_manual_is_one_that_the_program_takes() {
+    let mut seen = 0;
+    let path = path();
+    for (name, page) in pages() {
+        for line in scripts(&page).iter().flat_map(|script| script.lines()) {
+            let Some(at) = line.find("starling ").filter(|_| !line.starts_with('#')) else { continue };
+            // Text behind a comment, a redirection or another command is not its own.
+            let ends =
+                [" #", " &", " >", " 2>", " |", ";", ")"].iter().filter_map(|end| line[at..].find(end));
+            let command = &line[at..ends.min().map_or(line.len(), |end| at + end)];
+            let script = format!("{command} --help");
+            let output = Command::new("bash").args(["-c", &script]).env("PATH", &path).output().unwrap();
+            let text = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{name}: `{line}`: {text}");
+            seen += 1;
+        }
+    }
+    assert!(seen > 30, "{seen} commands");
+}
+
+#[test]
+fn a_newcomer_can_copy_the_federation_of_the_readme() {
+    let readme = read("README.md");
+    assert!(readme.lines().count() <= 60);
+    let script = scripts(&readme).into_iter().find(|script| script.contains("starling coordinator")).unwrap();
+    // The same commands on a free port, with fewer rounds.
+    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let url = format!("https://127.0.0.1:{port}");
+    let script = script
+        .replace("starling coordinator", "starling coordinator --page 127.0.0.1:0 --listen \"$LISTEN\"")
+        .replace(
+            "starling worker --config",
+            "starling worker --coordinator \"$STARLING_COORDINATOR\" --config",
+        );
+    let folder = tempfile::tempdir().unwrap();
+    let samples = folder.path().join("deploy/samples");
+    fs::create_dir_all(&samples).unwrap();
+    let tables = ["ward-1.csv", "ward-2.csv", "ward-3.csv", "ward-new.csv"];
+    for sample in ["coordinator.toml", "worker-ward.toml", "run-ward.toml"].into_iter().chain(tables) {
+        let text = read(&format!("deploy/samples/{sample}"));
+        fs::write(samples.join(sample), text.replace("rounds = 10", "rounds = 2")).unwrap();
+    }
+    let path = path();
+    let output = Command::new("timeout")
+        .args(["300", "bash", "-euc", &script])
+        .current_dir(folder.path())
+        .envs([("PATH", &path), ("STARLING_COORDINATOR", &url), ("LISTEN", &format!("127.0.0.1:{port}"))])
+        .output()
+        .unwrap();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert!(folder.path().join("model.safetensors").is_file());
+}
+
+#[test]
+fn every_algorithm_has_its_row_and_its_keys() {
+    let page = read("docs/algorithms.md");
+    let mut rows: Vec<&str> = page.lines().filter(|line| line.matches(" | ").count() == 6).collect();
+    rows.retain(|row| row.starts_with("| `"));
+    for rule in algorithms::rules::RULES {
+        let row = rows.iter().find(|row| row.starts_with(&format!("| `{}` |", rule.name)));
+        let row = row.unwrap_or_else(|| panic!("docs/algorithms.md has no row for `{}`", rule.name));
+        for (key, _) in (rule.defaults)() {
+            let elsewhere = row.contains("| as `") || row.contains("the keys of the base");
+            let there = row.contains(&format!("`{key}")) || elsewhere;
+            assert!(there, "docs/algorithms.md, `{}`: `{key}` is missing", rule.name);
+        }
+    }
+    assert_eq!(rows.len(), algorithms::rules::RULES.len(), "a row without an algorithm");
+    let page = read("docs/decentralised.md");
+    let cells = first_cells(&page).join(", ");
+    for row in gossip::rules::RULES {
+        assert!(cells.contains(&format!("`{}`", row.name)), "docs/decentralised.md has no `{}`", row.name);
+    }
+}
+
+#[test]
+fn exit_codes_are_those_of_the_program() {
+    let page = read("docs/operations.md");
+    let help = Command::new(STARLING).arg("--help").output().unwrap().stdout;
+    let help = String::from_utf8(help).unwrap();
+    let codes: Vec<&str> = help.split_once("Exit codes:").unwrap().1.lines().map(str::trim).collect();
+    for line in codes.into_iter().filter(|line| !line.is_empty()) {
+        let (code, meaning) = line.split_once("  ").unwrap();
+        assert!(page.contains(&format!("| {code} | {meaning} |")), "docs/operations.md lacks `{line}`");
+    }
+}

@@ -1,0 +1,64 @@
+//! An old copy of a coordinator's folder in the place of the folder: what only its workers know is noticed, and what
+//! was released stays paid for.
+
+use crate::fleet::{Fleet, WORKERS, terminate, until};
+use std::{fs, process::Command};
+
+/// A private run that three clients take part in.
+const PRIVATE: &str = "rounds = 5
+model = { kind = \"linear\" }
+data = { name = \"digits\" }
+local = { steps = 2 }
+cohort = { population = 3, min_workers = 3, deadline_s = 30 }
+evaluation = { every = 0 }
+[privacy]
+unit = \"client\"
+adjacency = \"zero_out\"
+mechanism = \"central_gaussian\"
+clip_norm = 1.0
+clipping = \"flat\"
+epsilon = 20
+delta = 1e-2
+sampling = { kind = \"poisson\", rate = 0.999 }
+stop = \"schedule\"
+";
+
+fn submit(fleet: &Fleet, name: &str) -> Result<String, String> {
+    let file = fleet.path("private.toml");
+    fs::write(&file, format!("name = \"{name}\"\n{PRIVATE}")).unwrap();
+    let made = fleet.ask(&["run", "submit", file.to_str().unwrap()])?;
+    Ok(made[0]["id"].as_str().unwrap().to_owned())
+}
+
+/// ε of everything that was released, as the ledger counts it.
+fn spent(fleet: &Fleet) -> Option<f64> {
+    fleet.ask(&["privacy", "ledger", "show", "digits"]).ok()?.first()?["epsilon"].as_f64()
+}
+
+fn copy(fleet: &Fleet, from: &str, to: &str) {
+    let copied = Command::new("cp").arg("-a").arg(fleet.path(from)).arg(fleet.path(to)).status().unwrap();
+    assert!(copied.success());
+}
+
+#[test]
+fn an_old_copy_of_the_folder_gives_no_privacy_back() {
+    let mut fleet = Fleet::new(false);
+    fleet.start();
+    until("all workers", || (0..WORKERS).all(|index| fleet.is_connected(index)).then_some(()));
+    assert!(terminate(fleet.coordinator.take().unwrap()).success());
+    copy(&fleet, "coordinator", "yesterday");
+    fleet.start_coordinator();
+    let lost = submit(&fleet, "lost").unwrap();
+    fleet.events(&lost);
+    let before = spent(&fleet).unwrap();
+    fleet.kill_coordinator();
+    fs::remove_dir_all(fleet.path("coordinator")).unwrap();
+    copy(&fleet, "yesterday", "coordinator");
+    fleet.start_coordinator();
+    let is_whole = |spent: &f64| (spent - before).abs() < 1e-6 * before;
+    until("the ledger from the workers' word", || spent(&fleet).filter(is_whole));
+    let log = fleet.log("coordinator");
+    assert!(log.contains("an older copy") && log.contains("`lost-1`"), "{log}");
+    let refused = submit(&fleet, "again").unwrap_err();
+    assert!(refused.contains("not even one round fits"), "{refused}");
+}

@@ -1,0 +1,229 @@
+//! Three sites whose tables come from different programs, as people bring them: one schema, one model, and a fourth
+//! file that the model scores. And three sites whose texts have different letters.
+
+use crate::fleet::{Fleet, until};
+use std::{fs, path::Path, process::Command};
+
+/// Two quantities of which the first tells the diagnosis, a word that tells nothing, and an identifier.
+fn patients(from: usize, count: usize) -> Vec<[String; 5]> {
+    let patient = |i: usize| {
+        let ill = i.is_multiple_of(3);
+        let crp = if ill { 40.25 } else { 4.25 } + (i * 7 % 13) as f64 / 4.0;
+        let age = 30.5 + (i * 13 % 50) as f64;
+        let sex = ["f", "m"][i * 5 % 7 % 2];
+        let diagnosis = if ill { "malignant" } else { "benign" };
+        [format!("P{i}"), crp.to_string(), age.to_string(), sex.to_owned(), diagnosis.to_owned()]
+    };
+    (from..from + count).map(patient).collect()
+}
+
+/// Writes rows as a German spreadsheet does.
+fn german(rows: &[[String; 5]]) -> String {
+    let lines = rows.iter().map(|row| row.join(";").replace('.', ",") + "\r\n").collect::<Vec<_>>();
+    format!("\u{feff}Patient;CRP;Age;Sex;Diagnosis\r\n{}", lines.concat())
+}
+
+/// Writes rows as pandas does, with its row numbers.
+fn pandas(rows: &[[String; 5]]) -> String {
+    let lines = rows.iter().zip(0..).map(|(row, at)| format!("{at},{}\n", row.join(",")));
+    format!(",patient,crp,age,sex,diagnosis\n{}", lines.collect::<Vec<_>>().concat())
+}
+
+/// Writes rows as R does, with the columns in another order.
+fn reversed(rows: &[[String; 5]]) -> String {
+    let line = |[id, crp, age, sex, diagnosis]: &[String; 5]| {
+        format!("\"{diagnosis}\",\"{sex}\",{age},{crp},\"{id}\"\n")
+    };
+    let lines: Vec<String> = rows.iter().map(line).collect();
+    format!("\"diagnosis\",\"sex\",\"age\",\"crp\",\"patient\"\n{}", lines.concat())
+}
+
+fn starling(folder: &Path, arguments: &[&str]) -> Result<String, String> {
+    let done =
+        Command::new(env!("CARGO_BIN_EXE_starling")).current_dir(folder).args(arguments).output().unwrap();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
+}
+
+/// Writes a table for each site, and lets the sites know of them.
+fn with_tables(tables: [String; 3]) -> Fleet {
+    with_files("csv", "kind = \"table\"", tables)
+}
+
+/// Writes a file with this ending for each site, and lets the sites know how it is read.
+fn with_files(ending: &str, keys: &str, files: [String; 3]) -> Fleet {
+    let fleet = Fleet::new(false);
+    for (name, file) in ["worker-1", "worker-2", "worker-3"].into_iter().zip(files) {
+        let (config, path) = (fleet.path(&format!("{name}.toml")), fleet.path(&format!("{name}.{ending}")));
+        fs::write(&path, file).unwrap();
+        let text = fs::read_to_string(&config).unwrap();
+        let kept: Vec<&str> = text.lines().take_while(|line| !line.starts_with("share")).collect();
+        let data = format!("[data.ward]\n{keys}\npath = \"{}\"\n", path.display());
+        fs::write(&config, format!("{}\n{data}", kept.join("\n"))).unwrap();
+    }
+    fleet
+}
+
+fn run_file(schema: &str) -> String {
+    format!(
+        "name = \"ward\"\nrounds = 6\nmodel = {{ kind = \"linear\" }}\nlocal = {{ epochs = 3, batch = 10, lr = 0.2 }}\n\
+         cohort = {{ min_workers = 3, min_updates = 3, deadline_s = 60 }}\n\
+         evaluation = {{ federated = true, central = false }}\n[data]\nname = \"ward\"\n{schema}"
+    )
+}
+
+#[test]
+fn sites_with_different_programs_train_one_model_that_scores_new_rows() {
+    let all = patients(0, 240);
+    let healthy: Vec<_> = all[80..160].iter().filter(|row| row[4] == "benign").cloned().collect();
+    let mut fleet = with_tables([german(&all[..80]), pandas(&healthy), reversed(&all[160..])]);
+    let folder = fleet.folder.path().to_owned();
+    let schema = starling(&folder, &["schema", "worker-1.csv", "worker-2.csv", "worker-3.csv"]).unwrap();
+    let told = ["worker-1", "worker-2", "worker-3"].map(|site| {
+        let file = format!("{site}.json");
+        starling(&folder, &["schema", &format!("{site}.csv"), "--tell", &file]).unwrap();
+        file
+    });
+    assert!(!fs::read_to_string(folder.join(&told[0])).unwrap().contains("P1"), "no cell is told");
+    let of_told = starling(&folder, &["schema", &told[2], &told[0], &told[1]]).unwrap();
+    assert_eq!(schema, of_told, "neither the order of sites nor where it is made changes a byte");
+
+    fs::write(folder.join("run.toml"), run_file(&schema)).unwrap();
+    fleet.start();
+    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    let run = made[0]["id"].as_str().unwrap().to_owned();
+    fleet.events(&run);
+    let model = folder.join("model.safetensors");
+    fleet.ask(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
+
+    let mut new = patients(500, 30);
+    new[0][0] = "=1+1".to_owned();
+    let text = german(&new).replace(";Diagnosis", "").replace(";malignant", "").replace(";benign", "");
+    fs::write(folder.join("new.csv"), text).unwrap();
+    let scored =
+        starling(&folder, &["predict", "--model", "model.safetensors", "--data", "new.csv"]).unwrap();
+    let lines: Vec<&str> = scored.lines().collect();
+    assert_eq!(lines[0], "\u{feff}Patient;CRP;Age;Sex;prediction;p(benign);p(malignant)");
+    assert!(lines[1].starts_with("'=1+1;"), "a formula stays text: {}", lines[1]);
+    for (line, row) in lines[1..].iter().zip(&new) {
+        assert_eq!(line.split(';').nth(4), Some(row[4].as_str()), "{line}");
+    }
+    assert_eq!(lines.len(), 31);
+}
+
+#[test]
+fn a_number_is_predicted_in_its_own_unit() {
+    let stays = |from, count| -> Vec<[String; 5]> {
+        let with_days = |[id, crp, age, sex, _]: [String; 5]| {
+            let days = 2.0 + 0.25 * crp.parse::<f64>().unwrap() + 0.05 * age.parse::<f64>().unwrap();
+            [id, crp, age, sex, format!("{days:.4}")]
+        };
+        patients(from, count).into_iter().map(with_days).collect()
+    };
+    let mut fleet = with_tables([german(&stays(0, 80)), pandas(&stays(80, 80)), reversed(&stays(160, 80))]);
+    let folder = fleet.folder.path().to_owned();
+    fs::write(folder.join("run.toml"), run_file("")).unwrap();
+    fleet.start();
+    until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    let run = made[0]["id"].as_str().unwrap().to_owned();
+    fleet.events(&run);
+    let shown = fleet.ask(&["run", "show", &run]).unwrap();
+    let last = shown[0]["metrics"].as_array().unwrap().last().unwrap().clone();
+    assert!(last["eval_metrics"]["r2"].as_f64().unwrap() > 0.99, "{last}");
+    assert_eq!(last["federated_accuracy"], serde_json::Value::Null, "a number has none");
+    let model = folder.join("model.safetensors");
+    fleet.ask(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
+
+    let new = stays(500, 30);
+    fs::write(folder.join("new.csv"), german(&new)).unwrap();
+    let with = ["--model", "model.safetensors", "--data", "new.csv"];
+    let judged =
+        starling(&folder, &[&["evaluate", "--run", "run.toml", "--json"], &with[..]].concat()).unwrap();
+    let judged: serde_json::Value = serde_json::from_str(&judged).unwrap();
+    assert!(judged["mae"].as_f64().unwrap() < 0.3 && judged["r2"].as_f64().unwrap() > 0.99, "{judged}");
+    let scored = starling(&folder, &[&["predict"], &with[..]].concat()).unwrap();
+    for (line, row) in scored.lines().skip(1).zip(&new) {
+        let days: f64 = line.rsplit(';').next().unwrap().replace(',', ".").parse().unwrap();
+        assert!((days - row[4].parse::<f64>().unwrap()).abs() < 1.0, "{line}");
+    }
+}
+
+#[test]
+fn sites_are_asked_for_the_schema_that_a_run_lacks() {
+    let all = patients(0, 240);
+    let healthy: Vec<_> = all[80..160].iter().filter(|row| row[4] == "benign").cloned().collect();
+    let mut fleet = with_tables([german(&all[..80]), pandas(&healthy), reversed(&all[160..])]);
+    let folder = fleet.folder.path().to_owned();
+    let written = starling(&folder, &["schema", "worker-1.csv", "worker-2.csv", "worker-3.csv"]).unwrap();
+    fleet.start();
+    until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    let train = |schema: &str| {
+        fs::write(folder.join("run.toml"), run_file(schema)).unwrap();
+        let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+        let events = fleet.events(made[0]["id"].as_str().unwrap());
+        let agreed = events.iter().find(|event| event["event"] == "schema_agreed").cloned();
+        (events.last().unwrap()["model_digest"].clone(), agreed)
+    };
+    let (asked, agreed) = train("");
+    let agreed = agreed.unwrap();
+    assert_eq!(agreed["classes"], serde_json::json!(["benign", "malignant"]));
+    assert_eq!(agreed["sites"], serde_json::json!(["worker-1", "worker-2", "worker-3"]));
+    assert!(!fleet.log("coordinator").contains("P1"), "no cell is told");
+    assert_eq!((asked, None), train(&written), "the model is that of the schema in the run file");
+}
+
+#[test]
+fn sites_whose_texts_have_different_letters_train_one_model() {
+    let texts = [
+        "Größe übt Ärger, schöne Bäche fließen süß.\n",
+        "Ένα μικρό καράβι ταξιδεύει.\n",
+        "A small ship is under way.\n",
+    ];
+    let keys = "kind = \"text\"\nkey = \"none\"";
+    let mut fleet = with_files("txt", keys, texts.map(|text| text.repeat(40)));
+    let folder = fleet.folder.path().to_owned();
+    let written =
+        starling(&folder, &["schema", "worker-1.txt", "worker-2.txt", "worker-3.txt", "--json"]).unwrap();
+    let written: serde_json::Value = serde_json::from_str(&written).unwrap();
+    let alphabet = written["schema"]["alphabet"].as_str().unwrap();
+    assert!("ßάA".chars().all(|letter| alphabet.contains(letter)), "{alphabet}");
+
+    let lstm = "\"char-lstm\", hidden = 16, layers = 1";
+    let run = run_file("").replace("\"linear\"", lstm).replace("rounds = 6", "rounds = 2");
+    fs::write(folder.join("run.toml"), run).unwrap();
+    fleet.start();
+    until("three workers", || (0..3).all(|index| fleet.is_connected(index)).then_some(()));
+    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    let run = made[0]["id"].as_str().unwrap().to_owned();
+    let events = fleet.events(&run);
+    let agreed = events.iter().find(|event| event["event"] == "schema_agreed").unwrap();
+    assert_eq!(agreed["sites"], serde_json::json!(["worker-1", "worker-2", "worker-3"]));
+    assert_eq!(agreed["inputs"], alphabet.chars().count() + 1);
+
+    let model = folder.join("model.safetensors");
+    fleet.ask(&["run", "export", &run, "--to", model.to_str().unwrap()]).unwrap();
+    let with = ["--model", "model.safetensors", "--run", "run.toml", "--data", "worker-2.txt", "--json"];
+    let judged = starling(&folder, &[&["evaluate"], &with[..]].concat()).unwrap();
+    let judged: serde_json::Value = serde_json::from_str(&judged).unwrap();
+    assert_eq!(judged["confusion"]["classes"], agreed["inputs"], "the model knows its alphabet");
+}
+
+#[test]
+fn a_cell_that_cannot_be_read_is_shown_to_its_owner_only() {
+    let all = patients(0, 60);
+    let mut broken = all.clone();
+    broken[9][1] = "Zenzi Quirlbach".to_owned();
+    let broken = pandas(&broken);
+    let mut fleet = with_tables([pandas(&all), pandas(&all), broken]);
+    let folder = fleet.folder.path().to_owned();
+    let schema = starling(&folder, &["schema", "worker-1.csv"]).unwrap();
+    let run = run_file(&schema).replace("min_updates = 3", "min_updates = 2");
+    fs::write(folder.join("run.toml"), run).unwrap();
+    fleet.start();
+    let made = fleet.ask(&["run", "submit", folder.join("run.toml").to_str().unwrap()]).unwrap();
+    let told = serde_json::Value::from(fleet.events(made[0]["id"].as_str().unwrap())).to_string();
+    assert!(told.contains("line 11, column crp: not a number"), "{told}");
+    assert!(!told.contains("Zenzi") && !fleet.log("coordinator").contains("Zenzi"));
+    assert!(fleet.log("worker-3").contains("Zenzi Quirlbach"), "its owner reads what is wrong");
+}

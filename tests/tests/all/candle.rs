@@ -1,0 +1,30 @@
+//! Workers whose Rust program brings a model of candle, as the example of the documentation does.
+
+#[path = "../../../worker/examples/candle.rs"]
+#[allow(dead_code, reason = "an example has a `main` of its own")]
+mod example;
+
+use starling_tests::federation::Federation;
+
+const RUN: &str = "name='rings'\nrounds=12\n[model]\nkind='external'\nname='rings'\n[algorithm]\nkind='scaffold'\n\
+    [local]\nepochs=2\nbatch=20\nlr=0.2\n[cohort]\nmin_workers=3\n[evaluation]\nfederated=true\n";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_candle_model_trains_in_a_federation() {
+    let mut federation = Federation::start().await;
+    for name in ["site-1", "site-2", "site-3"] {
+        let mut config = worker::Config::new(name.parse().unwrap());
+        config.coordinator = format!("http://{}", federation.coordinator.address);
+        config.state_dir = federation.workers_dir().join(name);
+        tokio::spawn(example::serve(config, std::future::pending()));
+    }
+    federation.connected(3).await;
+    let run = federation.operator.submit(RUN).await;
+    federation.operator.finished(&run).await;
+    let metrics = federation.operator.metrics(&run).await;
+    let last = metrics.last().unwrap().federated_accuracy.unwrap();
+    assert!(last > 0.85, "{last}");
+    let (header, _) = federation.operator.export(&run).await.unwrap();
+    let names: Vec<&str> = header.tensors.iter().map(|tensor| tensor.name.as_str()).collect();
+    assert_eq!(names, ["hidden.bias", "hidden.weight", "out.bias", "out.weight"]);
+}

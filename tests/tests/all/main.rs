@@ -1,0 +1,28 @@
+//! Tests of whole federations, in one program: separate ones would each compile and link the same services.
+//! `bad_peers.rs` stands apart because it reads the memory of its process.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod candle;
+mod conformance;
+mod decentralised;
+mod decoders;
+mod federation;
+mod forget;
+mod identity;
+mod impostors;
+mod masked_crowd;
+mod masked_noise;
+mod masked_runs;
+mod masked_sums;
+mod observers;
+mod own_models;
+mod own_rules;
+mod page;
+mod private;
+mod relay;
+mod reset;
+mod revoked_peers;
+mod selection;
+mod simulate;
+mod slow_line;
+mod survival;

@@ -1,0 +1,202 @@
+//! A private round whose updates are masked has the means of the same round without masks, to the last bit: the same
+//! noise on the same integers. Masks themselves cancel, which `masked_sums.rs` shows.
+
+use algorithms::{
+    Algorithm, LocalRun, Vectors,
+    fold::{UploadFacts, accumulators_of},
+    fresh_server,
+    ring::{Integers, Ring},
+};
+use coordinator::private::{PrivateAggregator, Secret, Sum};
+use masks::FederationSecret;
+use privacy::{Journal, sampler::Key};
+use proto::event::RunEvent;
+use spec::RunSpec;
+use starling_tests::{
+    federation::{Federation, Trainer},
+    toy::Bowl,
+};
+use std::{sync::Arc, time::Duration};
+use training::{
+    ClientRound, LocalNoise, LocalResult, PrivacyPlan, RoundScale, ShareMaker, TrainError, TrainJob,
+    UploadPrivacy, integers,
+};
+use worker::{ledger::Ledgers, secure::Secure};
+
+const D: usize = 70;
+const ROUND: u64 = 2;
+const WORKERS: u64 = 4;
+
+/// Cohort of a run whose noise belongs to a sum, which is divided by a declared number of clients.
+const SUM: &str = "population=4,min_updates=4";
+const ALONE: &str = "min_updates=4";
+const EVERYONE: &str = "sampling={kind='everyone'}";
+const SHARES: &str = "least_shares=3\nsampling={kind='everyone'}";
+const CAP: &str = "participation={most=5}\nstrategy={kind='toeplitz',factor={kind='square_root'}}";
+
+/// Mechanisms whose noise is on uploads or on their sum: name, cohort, and what else belongs to them.
+const MECHANISMS: [[&str; 3]; 6] = [
+    ["skellam", SUM, SHARES],
+    ["distributed_discrete_gaussian", SUM, SHARES],
+    ["central_gaussian", SUM, EVERYONE],
+    ["central_discrete_gaussian", SUM, EVERYONE],
+    ["dp_ftrl", SUM, CAP],
+    ["local_gaussian", ALONE, EVERYONE],
+];
+
+fn run_file(mechanism: [&str; 3], secure: &str) -> String {
+    let [mechanism, cohort, rest] = mechanism;
+    format!(
+        "name='n'\nrounds=5\nmodel={{kind='flat',parameters={D}}}\ndata={{name='digits'}}\nlocal={{steps=3,lr=0.1}}\n\
+         evaluation={{every=0}}\ncohort={{min_workers=4,{cohort}}}\n{secure}[privacy]\nunit='client'\n\
+         adjacency='replace_one'\nmechanism='{mechanism}'\nclip_norm=0.7\ndelta=1e-5\nnoise_multiplier=1.5\n{rest}\n"
+    )
+}
+
+/// An update of a worker with noise that depends on the worker alone, and the facts that go with it.
+fn update(
+    spec: &Arc<RunSpec>,
+    algorithm: &dyn Algorithm,
+    aggregator: &PrivateAggregator,
+    worker: u64,
+) -> (Vectors, UploadFacts, f64) {
+    let maker = ShareMaker::of(spec, algorithm, D).unwrap();
+    let plan = PrivacyPlan::of(spec, algorithm, D).unwrap().filter(PrivacyPlan::is_alone);
+    let noise = plan.map(|plan| LocalNoise::new(Arc::new(plan), Key::new([worker as u8; 32])));
+    let key = Key::new([worker as u8 + 100; 32]).release(0);
+    let clip_norm = spec.has_central_noise().then(|| aggregator.start().unwrap().norm);
+    let privacy = UploadPrivacy {
+        maker: maker.as_ref(),
+        private: noise.as_ref(),
+        clip_norm,
+        layers: &[],
+        key: &key,
+        round: ROUND,
+    };
+    let client = ClientRound { spec, algorithm, packing: None, own: None, client: "w", lr: 0.1, privacy };
+    let mut train = |job: &TrainJob| -> Result<LocalResult, TrainError> {
+        let end = job.model.iter().enumerate().map(|(k, w)| w + ((k as u64 * worker) as f32).sin()).collect();
+        Ok(LocalResult {
+            run: LocalRun::new(Arc::clone(&job.model), end, 3, 0.1),
+            examples: 5 + worker,
+            loss: 0.5,
+        })
+    };
+    let down = fresh_server(algorithm, Arc::new(vec![0.5; D]));
+    let done = client.run(down, &Vectors::new(), &mut train, &mut |_| ()).unwrap();
+    let facts = UploadFacts { examples: done.told.examples, steps: done.told.steps, lr: 0.1 };
+    (done.vectors.payload, facts, done.told.train_loss)
+}
+
+fn release(spec: &RunSpec, aggregator: &PrivateAggregator, sum: Sum) -> Vectors {
+    if aggregator.has_shares() {
+        return aggregator.release_shares(&sum, 0.1, spec.rotation(ROUND)).unwrap();
+    }
+    let mut state = aggregator.start().unwrap();
+    state.stream = state.stream.map(|_| Secret::new([4; 32]));
+    aggregator.release(&mut state, sum, ROUND, 0.1, &Secret::new([3; 32])).unwrap()
+}
+
+/// Means of a round whose coordinator sees each update, and of one whose coordinator sees the sum of their integers.
+fn means(mechanism: [&str; 3]) -> [Vectors; 2] {
+    let [open, secure] =
+        ["", "[secure]\n"].map(|secure| Arc::new(RunSpec::from_toml(&run_file(mechanism, secure)).unwrap()));
+    let algorithm = open.make_algorithm().unwrap();
+    let algorithm = algorithm.as_ref();
+    let aggregator = PrivateAggregator::of(&open, algorithm, D).unwrap().unwrap();
+    let state = aggregator.start().unwrap();
+    let mut hidden = vec![0_i64; secure.ring_length(algorithm, D)];
+    for worker in 0..WORKERS {
+        let (upload, facts, loss) = update(&secure, algorithm, &aggregator, worker);
+        let clip_norm = secure.has_central_noise().then_some(state.norm);
+        let scale = RoundScale { length: D, members: WORKERS as usize, clip_norm };
+        let integers = integers(&secure, algorithm, scale, &upload, facts, loss).unwrap();
+        hidden.iter_mut().zip(integers.widened()).for_each(|(sum, word)| *sum += word);
+    }
+    let updates = (0..WORKERS).map(|worker| update(&open, algorithm, &aggregator, worker));
+    if open.has_private_sum() {
+        let mut seen = aggregator.sum(&state).unwrap();
+        for (upload, ..) in updates {
+            seen.add(&upload.into_values().flat_map(Arc::unwrap_or_clone).collect::<Vec<f32>>()).unwrap();
+        }
+        let hidden = aggregator.masked_sum(&state, hidden, WORKERS as usize).unwrap();
+        return [seen, hidden].map(|sum| release(&open, &aggregator, sum));
+    }
+    let shapes = open.upload(algorithm, D);
+    let mut seen = accumulators_of(open.folds(algorithm), &shapes);
+    for (upload, facts, _) in updates {
+        for fold in &mut seen {
+            fold.accumulate(&upload[fold.fold().from], &facts);
+        }
+    }
+    let (hidden, totals) = Ring::Wide
+        .decode(&secure.folds(algorithm), &shapes, Integers::Wide(hidden), WORKERS as usize)
+        .unwrap();
+    assert_eq!((totals.examples, totals.train_loss), (WORKERS, None), "nobody has paid for more");
+    [seen, hidden].map(|folds| {
+        folds.into_iter().map(|fold| (fold.fold().into.to_owned(), Arc::new(fold.mean().unwrap()))).collect()
+    })
+}
+
+#[test]
+fn every_mechanism_has_the_means_of_a_round_without_masks() {
+    for mechanism in MECHANISMS {
+        let [seen, hidden] = means(mechanism);
+        assert!(seen["delta"].iter().any(|x| *x != 0.0), "{mechanism:?}");
+        assert_eq!(seen, hidden, "{mechanism:?}");
+    }
+}
+
+/// Lets a worker take part in runs with masks, and in others.
+fn mask(config: &mut worker::Config) {
+    config.secure = Some(Secure { required: false, ..Secure::new(FederationSecret([7; 32])) });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_masked_run_costs_what_it_costs_without_masks_and_noise_against_the_coordinator_each_worker() {
+    let mut federation = Federation::start().await;
+    for index in 0..WORKERS {
+        let bowl = Bowl { centre: index as f32, pause: Duration::ZERO };
+        federation.add_with(&format!("w{index}"), Trainer::Bowl(bowl), mask);
+    }
+    for mechanism in MECHANISMS {
+        let mut costs = Vec::new();
+        for secure in ["", "[secure]\n", "[secure]\nbits=32\n"] {
+            if secure.contains("bits") && mechanism[2] != SHARES {
+                continue;
+            }
+            let run = federation.operator.submit(&run_file(mechanism, secure)).await;
+            let events = federation.operator.finished(&run).await;
+            assert!(!events.iter().any(|event| matches!(event, RunEvent::RoundVoid { .. })), "{events:#?}");
+            let lines = federation.operator.metrics(&run).await;
+            assert!(lines.iter().all(|line| (line.participants, line.train_loss) == (4, None)), "{lines:?}");
+            let journal = Journal::parse(&federation.operator.ledger("digits").await.unwrap()).unwrap();
+            costs.push((journal.ledger().events().to_vec(), lines[4].epsilon));
+            federation.operator.reset("digits", "the next run").await.unwrap();
+            let own = Ledgers::open(&federation.workers_dir().join("w0")).unwrap();
+            let paid: u64 = own.journals().map(|journal| journal.rounds(&run)).sum();
+            let is_against_all =
+                mechanism[0] == "local_gaussian" || (mechanism[2] == SHARES && !secure.is_empty());
+            assert_eq!(paid, if is_against_all { 5 } else { 0 }, "{mechanism:?} {secure}");
+        }
+        assert!(costs.iter().all(|cost| *cost == costs[0]), "{mechanism:?}: {costs:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_that_noise_each_step_mask_what_comes_of_it() {
+    let mut federation = Federation::start().await;
+    for index in 0..3 {
+        let trainer = Trainer::Engine { share: (index, 3), threads: 1 };
+        federation.add_with(&format!("w{index}"), trainer, mask);
+    }
+    let spec = "name='steps'\nrounds=3\nmodel={kind='linear'}\ndata={name='digits'}\nlocal={steps=3,lr=0.1}\n\
+                cohort={min_workers=3}\n[secure]\n[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\n\
+                clip_norm=1.0\ndelta=1e-5\nnoise_multiplier=1.0\nsampling={kind='poisson',rate=0.2}\n";
+    let run = federation.operator.submit(spec).await;
+    federation.operator.finished(&run).await;
+    let lines = federation.operator.metrics(&run).await;
+    assert!(lines.iter().all(|line| (line.participants, line.train_loss) == (3, None)), "{lines:?}");
+    let own = Ledgers::open(&federation.workers_dir().join("w0")).unwrap();
+    assert_eq!(own.journals().map(|journal| journal.rounds(&run)).collect::<Vec<_>>(), [3]);
+}

@@ -1,0 +1,156 @@
+//! A round whose updates are masked gives every algorithm the means of the same round without masks, to the last bit:
+//! what is summed up are the integers of `algorithms::fold`.
+
+use algorithms::{
+    Algorithm, LocalRun, MODEL, Vector, Vectors,
+    fold::{Accumulator, UploadFacts, Weighting, accumulators},
+    rules::RULES,
+};
+use masks::{
+    Circle, Closing, FederationSecret, Identity, Introduction, MaskKey, Masked, Masks, Opening, Participant,
+    Sealed, Terms, UploadSecret, VouchingKey, Width, bundle,
+    closing::{Action as Order, Event as Heard},
+    participant::{Action, Event, Owner, Record},
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+const D: usize = 5;
+const NAMES: [&str; 4] = ["ann", "bob", "cat", "dan"];
+const RUN: &str = "heart-1";
+
+fn identity(worker: usize) -> Identity {
+    let key = |purpose: u8| [purpose + worker as u8; 32];
+    Identity {
+        name: NAMES[worker].into(),
+        mask_key: MaskKey::new(key(10)),
+        vouching_key: VouchingKey::new(&key(20)),
+        federation: FederationSecret([1; 32]),
+    }
+}
+
+/// Masks of each worker, and those that take the rest off the sum of all but the last one, who never uploads.
+fn masked(length: usize) -> (Vec<Masked>, Masks) {
+    let introduce = |worker: usize| {
+        let identity = identity(worker);
+        Introduction::new(RUN, &identity.name, &identity.mask_key, &identity.vouching_key)
+    };
+    let (width, length) = (Width::Bits64, length as u64);
+    let terms = Terms { run: RUN.into(), round: 0, task: [0; 32], width, length, min_updates: 2 };
+    let circle = Circle::new(terms, (0..NAMES.len()).map(introduce).collect()).unwrap();
+    let owner = Owner { least: 3, keys: BTreeMap::new(), is_closed: false };
+    let worker = |at: usize| Participant::new(identity(at), owner.clone(), Record::default());
+    let mut workers: Vec<Participant> = (0..NAMES.len()).map(worker).collect();
+    let mut uploads = Vec::new();
+    for (at, worker) in workers.iter_mut().enumerate() {
+        worker.handle(Event::Members(Box::new(circle.clone())));
+        let trained = Event::Trained { round: 0, task: [0; 32], secret: UploadSecret([30 + at as u8; 32]) };
+        if at + 1 == NAMES.len() {
+            continue;
+        }
+        let Some(Action::Upload { masked, .. }) = worker.handle(trained).pop() else { panic!("no upload") };
+        uploads.push(*masked);
+    }
+    let masks = open(&circle, &mut workers, &uploads);
+    (uploads, masks)
+}
+
+fn open(circle: &Circle, workers: &mut [Participant], uploads: &[Masked]) -> Masks {
+    let sealed = uploads.iter().map(|masked| Sealed::read(circle, &masked.sealed).unwrap());
+    let sealed: BTreeMap<usize, Sealed<'_>> = sealed.enumerate().collect();
+    let receipts: BTreeMap<_, _> = sealed.iter().map(|(at, sealed)| (*at, sealed.receipt())).collect();
+    let salts: BTreeMap<_, _> = receipts.iter().map(|(at, receipt)| (*at, receipt.salt)).collect();
+    let mut closing = Closing::new(circle.clone(), receipts).unwrap();
+    let mut orders: Vec<Order> =
+        (0..workers.len()).flat_map(|helper| closing.handle(Heard::Joined(helper))).collect();
+    while let Some(order) = orders.pop() {
+        let (helper, event) = match order {
+            Order::AskVote(helper) => (helper, Event::Close { round: 0, salts: salts.clone() }),
+            Order::AskShares { helper, votes } => {
+                let set = salts.keys().copied().collect();
+                let opening = Opening { set, votes, sealed: bundle(circle, helper, &sealed) };
+                (helper, Event::Open { round: 0, opening })
+            }
+            Order::Unmask(masks) => return masks,
+            other => panic!("{other:?}"),
+        };
+        orders.extend(closing.handle(match workers[helper].handle(event).pop() {
+            Some(Action::Vote { signature, .. }) => Heard::Voted { helper, signature },
+            Some(Action::Reveal { shares, .. }) => Heard::Revealed { helper, shares },
+            other => panic!("{other:?}"),
+        }));
+    }
+    panic!("nobody has anything to do, and the round is not open");
+}
+
+fn some_vector(salt: usize) -> Vector {
+    Arc::new((0..D).map(|k| ((k * 7 + salt * 3) % 11) as f32 * 0.1 + 0.05).collect())
+}
+
+fn facts(worker: usize) -> UploadFacts {
+    UploadFacts { examples: 17 * worker as u64 + 3, steps: 4, lr: 0.1 }
+}
+
+/// Update of a worker after a few local steps.
+fn update(algorithm: &dyn Algorithm, worker: usize) -> Vectors {
+    let names = [MODEL].into_iter().chain(algorithm.down().iter().copied());
+    let down: Vectors = names.enumerate().map(|(at, name)| (name.into(), some_vector(at))).collect();
+    let end = down[MODEL].iter().enumerate().map(|(k, w)| w - 0.013 * (k + worker + 1) as f32).collect();
+    algorithm.finish(LocalRun::new(down[MODEL].clone(), end, 4, 0.1), &down, &Vectors::new()).upload
+}
+
+/// Integers that the folds of an algorithm add for one update, then the weight in each fold.
+fn integers(algorithm: &dyn Algorithm, worker: usize) -> Vec<i64> {
+    let upload = update(algorithm, worker);
+    let mut words = Vec::new();
+    let mut weights = Vec::new();
+    for mut fold in accumulators(algorithm, D) {
+        fold.accumulate(&upload[fold.fold().from], &facts(worker));
+        weights.push(fold.fold().weight(&facts(worker)) as i64);
+        words.extend_from_slice(fold.drain().unwrap().0);
+    }
+    words.extend(weights);
+    words
+}
+
+/// Means of a sum of such integers.
+fn means(algorithm: &dyn Algorithm, sum: &[i64], workers: usize) -> Vec<Vec<f32>> {
+    let folds = accumulators(algorithm, D);
+    let (mut words, weights) = sum.split_at(sum.len() - folds.len());
+    let mean = |(mut fold, weight): (Accumulator, &i64)| {
+        // A fold that weighs all alike counts updates; any other one knows the sum of their examples.
+        let (examples, times) = match fold.fold().weighting {
+            Weighting::Uniform => (0, workers),
+            Weighting::Examples => (*weight as u64, 1),
+        };
+        let (own, rest) = words.split_at(fold.length());
+        words = rest;
+        for _ in 0..times {
+            fold.parts(&UploadFacts { examples, steps: 1, lr: 1.0 }).0.copy_from_slice(own);
+        }
+        fold.mean().unwrap()
+    };
+    folds.into_iter().zip(weights).map(mean).collect()
+}
+
+#[test]
+fn every_algorithm_gets_the_means_of_a_round_without_masks() {
+    for rule in RULES {
+        let algorithm = (rule.make)(&(rule.defaults)()).unwrap();
+        let algorithm = algorithm.as_ref();
+        let mut plain = accumulators(algorithm, D);
+        let mut sum = vec![0_i64; integers(algorithm, 0).len()];
+        let (uploads, rest) = masked(sum.len());
+        for (worker, masked) in uploads.iter().enumerate() {
+            let upload = update(algorithm, worker);
+            for fold in &mut plain {
+                fold.accumulate(&upload[fold.fold().from], &facts(worker));
+            }
+            let mut words = integers(algorithm, worker);
+            masked.masks.apply(0, &mut words);
+            sum.iter_mut().zip(words).for_each(|(sum, word)| *sum = sum.wrapping_add(word));
+        }
+        rest.apply(0, &mut sum);
+        let expected: Vec<Vec<f32>> = plain.into_iter().map(|fold| fold.mean().unwrap()).collect();
+        assert_eq!(means(algorithm, &sum, uploads.len()), expected, "{}", rule.name);
+    }
+}

@@ -1,0 +1,210 @@
+//! Algorithms that somebody wrote for a run: a real federation has the bits of the simulation, and asks the owners of
+//! its workers.
+
+use algorithms::own::Program;
+use data::Split;
+use proto::{
+    digest::Digest,
+    spec::RunSpec,
+    v1::{Hello, RunState, worker_message::Body as Said},
+};
+use simulation::training::{self, Setup, Stop};
+use starling_tests::{
+    federation::{Federation, Trainer},
+    host::digits,
+    operator::PATIENCE,
+    peer::{Peer, hello},
+};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use worker::rules::{OwnRules, Rules};
+
+const CLIENTS: usize = 3;
+
+fn program(name: &str) -> serde_json::Value {
+    let programs = include_str!("../../../algorithms/tests/fixtures/own.json");
+    serde_json::from_str::<serde_json::Value>(programs).expect("programs")[name].clone()
+}
+
+/// A run with one of the rules, or one of the program's by its name in small letters.
+fn spec(rule: &str, rest: &str) -> String {
+    let text = format!(
+        "name='{rule}'\nrounds=4\nseed=5\n[model]\nkind='mlp'\nhidden=[16]\n[data]\nname='digits'\n\
+         partition={{kind='dirichlet',alpha=1.0}}\n[local]\nbatch=20\nlr=0.05\n[cohort]\nsize=2\n\
+         min_workers={CLIENTS}\n{rest}"
+    );
+    let mut table: toml::Table = text.parse().expect("TOML");
+    let mut algorithm = toml::Table::new();
+    if rule.starts_with(char::is_uppercase) {
+        algorithm.insert("kind".into(), "own".into());
+        algorithm.insert("program".into(), toml::Value::try_from(program(rule)).expect("a program"));
+    } else {
+        algorithm.insert("kind".into(), rule.into());
+    }
+    table.insert("algorithm".into(), algorithm.into());
+    toml::to_string(&table).expect("a run file")
+}
+
+fn simulated(spec: &str) -> Vec<Digest> {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let setup = Setup {
+        spec: RunSpec::from_toml(spec).expect("a run file"),
+        clients: CLIENTS,
+        train: digits().load(Split::Train, 80).expect("digits are drawn"),
+        test: None,
+        threads: 2,
+        folder: folder.path().to_owned(),
+        placement: engine::cuda::Placement::default(),
+        checkpoint: Duration::from_secs(5),
+        memory: 1 << 30,
+        reproducible_noise: false,
+        stop: Stop::default(),
+        own: None,
+        answers: None,
+    };
+    let outcome = training::run(&setup, &mut |_| ()).expect("it comes to its end");
+    outcome.lines.iter().map(|line| line.metrics.model_digest).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_federation_has_the_bits_of_the_simulation() {
+    let compressed = "[compression]\nkind='int8'\n";
+    let texts = [
+        spec("Momentum", ""),
+        spec("Scaffold", compressed),
+        spec("Leash", "[combiner]\nkind='mean'\n"),
+        spec("SparseMoves", ""),
+        spec("LocalAdam", ""),
+        spec("Everything", ""),
+    ];
+    let mut federation = Federation::start().await;
+    let mut runs = Vec::new();
+    for text in &texts {
+        runs.push(federation.operator.submit(text).await);
+    }
+    for index in 0..CLIENTS {
+        let trainer = Trainer::Engine { share: (index, CLIENTS), threads: 1 };
+        federation.add(&training::client_name(index), trainer);
+    }
+    for (text, run) in texts.iter().zip(&runs) {
+        federation.operator.finished(run).await;
+        assert_eq!(federation.operator.digests(run).await, simulated(text), "{run}");
+    }
+    assert_eq!(simulated(&texts[0]), simulated(&spec("fedavgm", "")), "the same rule in Rust");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_runs_what_its_owner_has_allowed() {
+    let text = spec("Leash", "").replace("\nsize = 2\n", "\n").replace("min_workers = 3", "min_workers = 1");
+    let allowed = worker::rules::digest(&Program::read(&program("Leash")).expect("a program"));
+    for (own, state) in [
+        (OwnRules::default(), RunState::Failed),
+        (OwnRules::Listed(vec![Digest::of(b"another")]), RunState::Failed),
+        (OwnRules::Listed(vec![allowed]), RunState::Finished),
+    ] {
+        let mut federation = Federation::start().await;
+        let run = federation.operator.submit(&text).await;
+        let mut config = worker::Config::new("site".parse().expect("a name"));
+        config.coordinator = format!("http://{}", federation.coordinator.address);
+        config.state_dir = federation.workers_dir().join("site");
+        config.datasets.insert("digits".to_owned(), digits());
+        config.rules = Rules { own };
+        config.share = Some(worker::Share { index: 0, of: 1 });
+        let worker = tokio::spawn(worker::run_with_engine(config, std::future::pending()));
+        let ended = |state| matches!(state, RunState::Failed | RunState::Finished);
+        while !ended(federation.operator.state(&run).await) {
+            assert!(!worker.is_finished(), "the worker ended");
+            sleep(Duration::from_millis(20)).await;
+        }
+        let summary = federation.operator.show(&run).await.summary.expect("a summary");
+        assert_eq!((summary.state(), summary.algorithm.as_str()), (state, "Leash"));
+        if state == RunState::Failed {
+            for command in
+                [format!("starling rule show --run {run}"), format!("starling rule allow {allowed}")]
+            {
+                assert!(summary.reason.contains(&command), "{}", summary.reason);
+            }
+        }
+        worker.abort();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_of_an_earlier_release_is_not_asked() {
+    let mut federation = Federation::start().await;
+    let run = federation.operator.submit(&spec("Leash", "")).await;
+    let Said::Hello(hello) = hello("site") else { panic!("a greeting is a Hello") };
+    let earlier = ["resume", "federated-evaluation", "compression", "personal-parts"];
+    let hello = Hello {
+        capabilities: earlier.map(str::to_owned).to_vec(),
+        datasets: vec!["digits".to_owned()],
+        ..hello
+    };
+    let _peer = Peer::open(federation.coordinator.address, "site", Said::Hello(hello)).await;
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let summary = federation.operator.show(&run).await.summary.expect("a summary");
+        if summary.reason.contains("has no `own-rules`") {
+            assert_eq!(summary.state(), RunState::Waiting);
+            return;
+        }
+        assert!(Instant::now() < deadline, "{}", summary.reason);
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+fn a_mixed_model_is_no_mean_over_steps() {
+    let text = spec("SparseMoves", "[async]\nkind='fedasync'\n").replace("\nsize = 2\n", "\n");
+    let mut run = RunSpec::from_toml(&text).expect("its server moves by the change alone");
+    run.algorithm.params["program"]["folds"][0]["over"] = "steps".into();
+    let error = RunSpec::from_json(&run.to_json()).unwrap_err().to_string();
+    assert!(error.contains("`fedasync` mixes models"), "{error}");
+}
+
+#[test]
+fn what_does_not_fit_is_refused_as_for_rules_of_the_program() {
+    let client = "population=9\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
+                  clip_norm=0.5\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.2}\n";
+    let median = "min_updates=2\n[combiner]\nkind='median'\n";
+    let buffered = "[async]\nkind='fedbuff'\nbuffer_size=2\n";
+    for (rest, fits, others) in [
+        (median, vec!["Momentum", "Leash", "SparseMoves"], "exact mean of its clients' states"),
+        (client, vec!["Momentum", "LocalAdam"], "cannot be private"),
+        (buffered, vec!["Momentum", "SparseMoves"], "its workers keep state"),
+    ] {
+        for rule in fits.into_iter().chain(["Scaffold"]) {
+            let text = spec(rule, rest).replace("\nsize = 2\n", "\n");
+            match RunSpec::from_toml(&text) {
+                Ok(_) => assert_ne!(rule, "Scaffold", "{rest}"),
+                Err(error) => {
+                    assert!(
+                        rule == "Scaffold" && error.to_string().contains(others),
+                        "{rule}, {rest}: {error}"
+                    );
+                }
+            }
+        }
+    }
+    let momentum = |rule: &str| {
+        let text = spec(rule, "").replace("[local]\n", "[local]\noptimizer = { kind = \"adam\" }\n");
+        RunSpec::from_toml(&text).map_err(|error| error.to_string())
+    };
+    let mut hidden = momentum("Momentum").expect("it asks for a better model alone");
+    hidden.algorithm.params["program"]["finish"] = serde_json::json!({
+        "nodes": [["vector", "run.end"], ["vector", "run.start"], ["sub", 0, 1], ["vector", "got.v"],
+                  ["number", "run.steps"], ["mul", 3, 4], ["add", 2, 5]],
+        "out": {"delta": 6},
+    });
+    let error = RunSpec::from_json(&hidden.to_json()).unwrap_err().to_string();
+    assert!(error.contains("steps and learning rate"), "`got.v` is 0 before the first round: {error}");
+    let mut hidden = RunSpec::from_toml(&spec("Momentum", "")).expect("a run file");
+    hidden.check_own_loop().expect("it asks for nothing inside a local run");
+    hidden.algorithm.params["program"]["plan"] = serde_json::json!({
+        "nodes": [["vector", "got.v"], ["dot", 0, 0], ["constant", 2.0], ["less", 1, 2]], "out": {"scale": 3},
+    });
+    let error = hidden.check_own_loop().unwrap_err().to_string();
+    assert!(error.contains("corrects each local step"), "`scale` is 1 while `v` is small: {error}");
+    assert!(momentum("LocalAdam").unwrap_err().contains("has a step of its own"));
+    assert!(momentum("Leash").unwrap_err().contains("steps and learning rate"));
+}
