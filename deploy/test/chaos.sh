@@ -7,6 +7,8 @@ set -uo pipefail
 cd "$(dirname "$0")/.." || exit 2
 # Ports that are free, and a project of its own, so that a federation that is here already is left alone.
 export COMPOSE_PROJECT_NAME=starling-chaos STARLING_PORT=0 STARLING_PAGE_PORT=0
+# Seconds after which a step counts as hanging; the machine may be busy with other tests.
+patience=400
 failed=0 want=
 if docker compose version > /dev/null 2>&1; then compose=(docker compose); else compose=(docker-compose); fi
 dir=$(mktemp -d) disk=
@@ -68,9 +70,9 @@ for what in nothing coordinator_dies everybody_dies worker_restarts worker_is_cu
   if [ "$what" = volume_is_full ] && [ -z "$disk" ]; then echo "$what: skipped, there is no loop device"; continue; fi
   id=$(ask run submit /dev/stdin <<< "$run" | sed 's/submitted \([^:]*\):.*/\1/'); began=$SECONDS
   # On the way: after some rounds, and before the last.
-  until [ "$(field "$id" committed)" -gt 2 ] 2> /dev/null || [ $((SECONDS - began)) -gt 60 ]; do sleep 0.2; done
+  until [ "$(field "$id" committed)" -gt 2 ] 2> /dev/null || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.2; done
   at=$(field "$id" committed); "$what"
-  until line=$(ask run list 2> /dev/null | grep "^$id " | grep -E 'finished|failed') || [ $((SECONDS - began)) -gt 180 ]; do sleep 0.5; done
+  until line=$(ask run list 2> /dev/null | grep "^$id " | grep -E 'finished|failed') || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.5; done
   digest=$(field "$id" model_digest)
   : "${want:=$digest}"
   if [ "${at:-0}" -gt 2 ] && [ "$at" -lt 60 ] && [ -n "$digest" ] && [ "$digest" = "$want" ] && [[ $line == *finished* ]]; then verdict=ok; else verdict=FAILED failed=$((failed + 1)); fi
@@ -79,7 +81,7 @@ done
 
 # Two more workers enrol and are healthy.
 began=$SECONDS; compose up -d --no-build --scale worker=5 > /dev/null 2>&1
-until [ "$(compose ps -q worker | xargs docker inspect -f '{{.State.Health.Status}}' | grep -cx healthy)" = 5 ] || [ $((SECONDS - began)) -gt 60 ]; do sleep 0.5; done
+until [ "$(compose ps -q worker | xargs docker inspect -f '{{.State.Health.Status}}' | grep -cx healthy)" = 5 ] || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.5; done
 connected=$(ask worker list | grep -c ' connected ')
 if [ "$connected" = 5 ]; then verdict=ok; else verdict=FAILED failed=$((failed + 1)); fi
 told scaled_to_five $((SECONDS - began)) "$connected connected " "$verdict"

@@ -13,8 +13,8 @@ sed -i 's/^train = .*/train = 16000/' peer.toml
 ask() { "${compose[@]}" exec -T observer starling peer "$@"; }
 # Peers of which a condition on `p` is true, of what the observer sees.
 peers() { ask observe --once --json 2> /dev/null | python3 -c 'import json, sys; print(sum(eval(sys.argv[1]) for p in json.loads(sys.stdin.readline() or "{}").get("peers", [])))' "$1"; }
-# Waits until a condition on `p` is true of all four peers, or the test has taken 240 s.
-all() { until [ "$(peers "$1")" = 4 ] || [ "$SECONDS" -gt 240 ]; do sleep 0.5; done; }
+# Waits until a condition on `p` is true of all four peers, or the test has taken ten minutes.
+all() { until [ "$(peers "$1")" = 4 ] || [ "$SECONDS" -gt 600 ]; do sleep 0.5; done; }
 
 docker image inspect starling > /dev/null || exit 2
 "${compose[@]}" up -d --no-build > /dev/null 2>&1 || { echo "compose up failed"; "${compose[@]}" logs --tail 20; exit 2; }

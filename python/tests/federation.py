@@ -11,8 +11,8 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-# Seconds for what takes a few on a quiet machine.
-PATIENCE = 120
+# Seconds after which a process counts as hanging. The longest take 40 on a core of their own, and tests share cores.
+PATIENCE = 400
 
 
 class Processes:

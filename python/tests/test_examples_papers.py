@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from federation import Federation, Processes
+from federation import PATIENCE, Federation, Processes
 from test_examples import EXAMPLES
 
 # Those that compare several models; the others are files that they share, and examples of the package itself.
@@ -53,7 +53,7 @@ def test_sites_train_in_a_federation_as_in_the_simulation(name, program, tmp_pat
         told = federation.run("starling", "run", "submit", script.with_suffix(".toml"), "--json")
         run = json.loads(told.splitlines()[0])["id"]
         assert federation.last_metrics(run)["participants"] == sites
-        assert [worker.wait(60) for worker in workers] == [0] * sites
+        assert [worker.wait(PATIENCE) for worker in workers] == [0] * sites
         rounds = json.loads(federation.run("starling", "run", "show", run, "--json"))["metrics"]
         simulated = re.search(rf"^{kind} +([\d.]+)  (\w+)$", federation.run(sys.executable, script), re.MULTILINE)
     best, metric = simulated.groups()

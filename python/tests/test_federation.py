@@ -43,7 +43,7 @@ def test_a_script_of_25_lines_makes_a_federation(program, tmp_path):
         workers = [federation.work(f"site-{k}", SCRIPT) for k in range(3)]
         run, measured = federation.train(run_file(rounds=3, lr=0.5, workers=3))
         assert measured["participants"] == 3 and measured["federated_accuracy"] > 0.9
-        assert [worker.wait(60) for worker in workers] == [0, 0, 0], "they end with the run"
+        assert [worker.wait(PATIENCE) for worker in workers] == [0, 0, 0], "they end with the run"
         federation.wait_for_nobody()
         federation.run("starling", "run", "export", run, "--to", "model.safetensors")
     load(network(), tmp_path / "model.safetensors")
@@ -59,7 +59,7 @@ def test_a_script_of_25_lines_makes_a_federation(program, tmp_path):
 def test_loaders_and_statistics_come_along(old, new, federation):
     workers = [federation.work(f"site-{k}", changed(SCRIPT, old, new)) for k in range(2)]
     assert federation.train(run_file(rounds=3, lr=0.5))[1]["federated_accuracy"] > 0.9
-    assert [worker.wait(60) for worker in workers] == [0, 0]
+    assert [worker.wait(PATIENCE) for worker in workers] == [0, 0]
     federation.wait_for_nobody()
 
 
@@ -79,7 +79,7 @@ def test_an_example_learns_in_a_federation(name, run, metric, low, high, federat
     workers = [federation.work(f"site-{k}", script) for k in range(2)]
     measured = federation.train(run)[1]
     assert low <= measured["client_metrics"][metric]["mean"] <= high
-    assert [worker.wait(60) for worker in workers] == [0, 0]
+    assert [worker.wait(PATIENCE) for worker in workers] == [0, 0]
     federation.wait_for_nobody()
 
 
@@ -124,7 +124,7 @@ def test_script_and_program_end_together(name, federation):
         os.killpg(worker.pid, how)
     else:
         worker.send_signal(how)
-    assert worker.wait(60) == code
+    assert worker.wait(PATIENCE) == code
     federation.wait_for_nobody()
 
 
@@ -134,7 +134,7 @@ def test_a_service_takes_its_script_along(how, federation):
     federation.submit(run_file(rounds=10_000, lr=0.1, workers=1))
     federation.wait_for("uploaded", "site-1")
     worker.send_signal(how)
-    assert worker.wait(60) == (0 if how == signal.SIGTERM else -how)
+    assert worker.wait(PATIENCE) == (0 if how == signal.SIGTERM else -how)
     federation.wait_for_nobody()
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from federation import Federation, run_file
+from federation import PATIENCE, Federation, run_file
 from test_federation import SCRIPT
 
 PACKAGE = Path(__file__).parents[1]
@@ -91,5 +91,5 @@ def test_from_nothing_to_a_federation(wheel, tmp_path):
         federation.environment["PYTHONPATH"] = ""  # The package that was installed, not that of these tests.
         worker = federation.work("site-1", SCRIPT, python)
         assert federation.train(run_file(rounds=3, lr=0.5, workers=1))[1]["federated_accuracy"] > 0.9
-        assert worker.wait(60) == 0
+        assert worker.wait(PATIENCE) == 0
         federation.wait_for_nobody()
