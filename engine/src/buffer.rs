@@ -4,6 +4,9 @@
 //! come as fresh pages, and a fault for each of them costs more than many a kernel; here a buffer that
 //! is dropped waits for the next one of its size. Dropping a model empties the store.
 //!
+//! A buffer begins where a line of the cache does: the allocator promises 16 bytes, and a register of 64 that lies in
+//! two lines is loaded or stored twice.
+//!
 //! Weights of fully connected layers are parts of the caller's vector, lent for one call, so that a step on
 //! few examples passes over them as seldom as it can. Keeping one longer ends the process, and a panic gives
 //! all of them back.
@@ -15,6 +18,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 const SMALL: usize = 2_048;
 /// A waiting buffer is taken if no more than this share of it stays unused: 1 / SLACK.
 const SLACK: usize = 8;
+/// Scalars in a line of the cache.
+pub(super) const LINE: usize = 16;
 
 /// Buffers that wait, shortest first.
 static STORE: Mutex<Vec<Vec<f32>>> = Mutex::new(Vec::new());
@@ -23,24 +28,19 @@ static STORE: Mutex<Vec<Vec<f32>>> = Mutex::new(Vec::new());
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     own: Vec<f32>,
+    /// Scalars at the beginning of `own` that are not in use.
+    skipped: usize,
     lent: Option<lent::Part>,
 }
 
 impl Buffer {
     /// `length` scalars of any value: for results that are written in full.
     pub(super) fn any(length: usize) -> Self {
-        if length < SMALL {
-            return Self::from(vec![0.0; length]);
-        }
-        let waiting = {
-            let mut store = STORE.lock().unwrap_or_else(PoisonError::into_inner);
-            let at = store.partition_point(|buffer| buffer.capacity() < length);
-            let fits = store.get(at).is_some_and(|buffer| buffer.capacity() - length <= length / SLACK);
-            fits.then(|| store.remove(at))
-        };
-        let Some(mut values) = waiting else { return Self::from(vec![0.0; length]) };
-        values.resize(length, 0.0);
-        Self::from(values)
+        let room = length + LINE - 1;
+        let mut own = waiting(room).unwrap_or_else(|| vec![0.0; room]);
+        let skipped = own.as_ptr().addr().wrapping_neg() / size_of::<f32>() % LINE;
+        own.resize(skipped + length, 0.0);
+        Self { own, skipped, lent: None }
     }
 
     /// `length` zeros.
@@ -64,9 +64,20 @@ impl Buffer {
     }
 }
 
+/// Takes memory for so many scalars out of the store.
+fn waiting(room: usize) -> Option<Vec<f32>> {
+    if room < SMALL {
+        return None;
+    }
+    let mut store = STORE.lock().unwrap_or_else(PoisonError::into_inner);
+    let at = store.partition_point(|buffer| buffer.capacity() < room);
+    let fits = store.get(at).is_some_and(|buffer| buffer.capacity() - room <= room / SLACK);
+    fits.then(|| store.remove(at))
+}
+
 impl From<Vec<f32>> for Buffer {
     fn from(own: Vec<f32>) -> Self {
-        Self { own, lent: None }
+        Self { own, skipped: 0, lent: None }
     }
 }
 
@@ -75,7 +86,7 @@ impl Deref for Buffer {
 
     fn deref(&self) -> &[f32] {
         match &self.lent {
-            None => &self.own,
+            None => &self.own[self.skipped..],
             Some(part) => part.values(),
         }
     }
@@ -87,7 +98,7 @@ impl DerefMut for Buffer {
         if self.lent.is_some() {
             *self = Self::copy(self);
         }
-        &mut self.own
+        &mut self.own[self.skipped..]
     }
 }
 
@@ -152,7 +163,7 @@ mod lent {
                 length: values.len(),
                 _lease: self.lease.clone(),
             };
-            Buffer { own: Vec::new(), lent: Some(part) }
+            Buffer { own: Vec::new(), skipped: 0, lent: Some(part) }
         }
     }
 
@@ -187,6 +198,13 @@ mod tests {
             assert!(Buffer::zeros(length).iter().all(|v| *v == 0.0));
         }
         assert_eq!(*Buffer::copy(&[1.0, 2.0]), [1.0, 2.0]);
+    }
+
+    #[test]
+    fn a_buffer_begins_with_a_line_of_the_cache() {
+        for length in [1, 17, SMALL, 5_300, 5_000, 40_000] {
+            assert_eq!(Buffer::any(length).as_ptr().addr() % 64, 0, "{length}");
+        }
     }
 
     #[test]

@@ -6,22 +6,21 @@
 //! Whether a record's gradient is finite is told by its norm: a finite sum of squares is one of finite
 //! numbers.
 
-use super::buffer::{Buffer, lend};
+use super::buffer::Buffer;
 use super::layout::{Layout, Params};
 use super::models::Network;
 use super::ops::loss::{Loss, Tally};
 use super::shards::Shard;
 use super::tape::{Gradients, Tape, factor};
 use super::tensor::Tensor;
-use super::{EngineError, Model, NOTHING, Outcome, add, outcome};
-use data::Batch;
+use super::{EngineError, Outcome, add};
 
 /// Bound on the norm of one example's gradient.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Clip {
     /// The whole gradient, by this norm.
     Flat(f64),
-    /// Each layer's part ([`Model::layers`]), by this norm.
+    /// Each layer's part ([`crate::Model::layers`]), by this norm.
     PerLayer(f64),
 }
 
@@ -39,7 +38,7 @@ impl From<f64> for Clip {
     }
 }
 
-/// Measurements of [`Model::clipped_gradient`].
+/// Measurements of [`crate::Model::clipped_gradient`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Clipped {
     /// Loss and hits of the batch.
@@ -48,74 +47,25 @@ pub struct Clipped {
     pub norms: Vec<f64>,
 }
 
-impl Model {
-    /// Overwrites `sum` by `Σᵢ gᵢ · min(1, clip / ‖gᵢ‖)`, where `gᵢ` is the gradient of the mean loss over
-    /// the predictions of example `i` (Abadi et al. 2016, arXiv:1607.00133, algorithm 1, before noise); or the
-    /// same for each layer by itself.
-    ///
-    /// # Errors
-    /// Those of [`Model::gradient`]; [`EngineError::Clip`] if `clip` is not positive and finite.
-    pub fn clipped_gradient(
-        &self,
-        w: &[f32],
-        batch: &Batch,
-        clip: impl Into<Clip>,
-        sum: &mut [f32],
-    ) -> Result<Clipped, EngineError> {
-        let clip = clip.into();
-        self.check_length("weights", w.len())?;
-        self.check_length("gradient", sum.len())?;
-        if !(clip.norm() > 0.0 && clip.norm().is_finite()) {
-            return Err(EngineError::Clip(clip.norm()));
-        }
-        let Some((network, task)) = &self.network else {
-            sum.fill(0.0);
-            return Ok(Clipped { outcome: NOTHING, norms: vec![0.0; batch.size] });
-        };
-        let predictions = task.check(batch)?;
-        let (mut total, mut norms) = (Tally::default(), Vec::with_capacity(batch.size));
-        lend(w, |w| {
-            let params = Params::tracked(&self.layout, w);
-            let mut all = Gradients::default();
-            let step = |shard: Shard<'_>| {
-                let network = Trained {
-                    network: &**network,
-                    loss: task.loss,
-                    weights: &self.class_weights,
-                    params: &params,
-                };
-                shard_gradient(network, &self.layout, shard, clip)
-            };
-            self.runner.run(task.shards(batch), step, |(tally, grads, some)| {
-                add(&mut total, tally);
-                norms.extend(some);
-                all.absorb(grads)
-            })?;
-            params.store(&self.layout, &all, sum, &self.runner);
-            Ok::<_, EngineError>(())
-        })?;
-        Ok(Clipped { outcome: outcome(total, predictions), norms })
-    }
-}
-
-type Part = (Tally, Gradients, Vec<f64>);
+/// Loss and hits of a shard, the sum of its clipped gradients, and their norms.
+type ShardGradient = (Tally, Gradients, Vec<f64>);
 
 /// A network with its weights and what it is trained by.
 #[derive(Clone, Copy)]
-struct Trained<'a> {
-    network: &'a dyn Network,
-    loss: Loss,
+pub(super) struct Trained<'a> {
+    pub(super) network: &'a dyn Network,
+    pub(super) loss: Loss,
     /// Weights of the classes.
-    weights: &'a [f32],
-    params: &'a Params,
+    pub(super) weights: &'a [f32],
+    pub(super) params: &'a Params,
 }
 
-fn shard_gradient(
+pub(super) fn shard_gradient(
     trained: Trained<'_>,
     layout: &Layout,
     shard: Shard<'_>,
     clip: Clip,
-) -> Result<Part, EngineError> {
+) -> Result<ShardGradient, EngineError> {
     let (tally, tape, logits, slope) = forward(trained, shard)?;
     if let Some((grads, norms)) = tape.clipped(&logits, slope, shard.size, clip)? {
         return Ok((tally, grads, norms));

@@ -34,6 +34,7 @@ pub use layout::TensorSpec;
 pub use ops::gemm::instructions;
 
 use buffer::{Buffer, lend};
+use clipped::{Trained, shard_gradient};
 use cuda::{Device, Lanes, Placement};
 use data::{Batch, DataInfo};
 use layout::{Layout, Params};
@@ -227,6 +228,54 @@ impl Model {
             Ok::<_, EngineError>(())
         })?;
         Ok(outcome(total, predictions))
+    }
+
+    /// Overwrites `sum` by `Σᵢ gᵢ · min(1, clip / ‖gᵢ‖)`, where `gᵢ` is the gradient of the mean loss over
+    /// the predictions of example `i` (Abadi et al. 2016, arXiv:1607.00133, algorithm 1, before noise); or the
+    /// same for each layer by itself.
+    ///
+    /// # Errors
+    /// Those of [`Model::gradient`]; [`EngineError::Clip`] if `clip` is not positive and finite.
+    pub fn clipped_gradient(
+        &self,
+        w: &[f32],
+        batch: &Batch,
+        clip: impl Into<Clip>,
+        sum: &mut [f32],
+    ) -> Result<Clipped, EngineError> {
+        let clip = clip.into();
+        self.check_length("weights", w.len())?;
+        self.check_length("gradient", sum.len())?;
+        if !(clip.norm() > 0.0 && clip.norm().is_finite()) {
+            return Err(EngineError::Clip(clip.norm()));
+        }
+        let Some((network, task)) = &self.network else {
+            sum.fill(0.0);
+            return Ok(Clipped { outcome: NOTHING, norms: vec![0.0; batch.size] });
+        };
+        let predictions = task.check(batch)?;
+        let (mut total, mut norms) = (Tally::default(), Vec::with_capacity(batch.size));
+        lend(w, |w| {
+            let params = Params::tracked(&self.layout, w);
+            let mut all = Gradients::default();
+            let step = |shard: Shard<'_>| {
+                let network = Trained {
+                    network: &**network,
+                    loss: task.loss,
+                    weights: &self.class_weights,
+                    params: &params,
+                };
+                shard_gradient(network, &self.layout, shard, clip)
+            };
+            self.runner.run(task.shards(batch), step, |(tally, grads, some)| {
+                add(&mut total, tally);
+                norms.extend(some);
+                all.absorb(grads)
+            })?;
+            params.store(&self.layout, &all, sum, &self.runner);
+            Ok::<_, EngineError>(())
+        })?;
+        Ok(Clipped { outcome: outcome(total, predictions), norms })
     }
 
     /// Loss and hits at `w`, forward only.

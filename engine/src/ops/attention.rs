@@ -2,7 +2,7 @@
 
 use super::gemm::{Matrix, Target, product};
 use super::math;
-use crate::buffer::Buffer;
+use crate::buffer::{Buffer, LINE};
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
@@ -44,19 +44,29 @@ impl Sizes {
 }
 
 /// Turns each row's first `i + 1` scores into weights that sum to 1 and zeroes the rest.
+///
+/// Rows are short, and their ends would be computed element by element: each pass goes on to the end of a register,
+/// and the exponentials of all rows are one loop.
 #[inline(always)]
 fn causal_softmax(scores: &mut [f32], length: usize, scale: f32) {
+    let whole = |i: usize| (i + 1).next_multiple_of(LINE).min(length);
     for (i, row) in scores.chunks_exact_mut(length).enumerate() {
-        let (seen, unseen) = row.split_at_mut(i + 1);
-        let largest = seen.iter().fold(f32::NEG_INFINITY, |a, &b| if b > a { b } else { a });
-        for v in seen.iter_mut() {
-            *v = math::exp((*v - largest) * scale);
+        row[i + 1..].fill(f32::NEG_INFINITY);
+        let largest = math::largest(&row[..whole(i)]);
+        row[i + 1..].fill(largest);
+        for v in row {
+            *v -= largest;
         }
-        let inverse = 1.0 / math::sum(seen);
-        for v in seen.iter_mut() {
+    }
+    for v in scores.iter_mut() {
+        *v = math::exp(*v * scale);
+    }
+    for (i, row) in scores.chunks_exact_mut(length).enumerate() {
+        row[i + 1..].fill(0.0);
+        let inverse = 1.0 / math::sum(&row[..whole(i)]);
+        for v in row {
             *v *= inverse;
         }
-        unseen.fill(0.0);
     }
 }
 

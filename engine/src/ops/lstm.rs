@@ -3,11 +3,14 @@
 //! The input projections of all steps are one ordinary linear layer outside; what is left per step is
 //! one small product and one fused pass over the gates. Gates lie in PyTorch's order: input, forget,
 //! cell, output.
+//!
+//! Operands lie sequence after sequence, so that the rows of one step are many pages apart and have the same few
+//! places in the caches. What a step multiplies and keeps lies step after step, in rows that are one line longer.
 
 use super::column_sums;
 use super::gemm::{Matrix, Packed, Target, product, product_packed};
 use super::math::{sigmoid, tanh, vectorised};
-use crate::buffer::Buffer;
+use crate::buffer::{Buffer, LINE};
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
@@ -15,9 +18,9 @@ use crate::tensor::{Result, Tensor, bail};
 /// Results of the forward pass that the backward pass needs.
 #[derive(Debug, Default)]
 struct Recurrence {
-    /// Activated gates `[b, t, 4h]`.
+    /// Activated gates `[t, b, 4h + LINE]`.
     gates: Buffer,
-    /// Cell states `[b, t, h]`.
+    /// Cell states `[t, b, h]`.
     cells: Buffer,
 }
 
@@ -105,61 +108,83 @@ impl Step<'_> {
     }
 }
 
-fn forward(gates: &mut [f32], weight: &[f32], [b, t, h]: [usize; 3]) -> (Buffer, Buffer) {
-    let zero = vec![0.0; h];
-    let mut cells = Buffer::any(b * t * h);
+/// Gives what the backward pass needs, and the hidden states.
+fn forward(projected: &[f32], weight: &[f32], bias: &[f32], sizes: [usize; 3]) -> (Recurrence, Buffer) {
+    let [b, t, h] = sizes;
+    let (wide, narrow) = (4 * h + LINE, h + LINE);
+    let mut memory = Recurrence { gates: Buffer::any(t * b * wide), cells: Buffer::any(t * b * h) };
     let mut hidden = Buffer::any(b * t * h);
+    let mut last = Buffer::any(b * narrow);
+    let zeros = Buffer::zeros(b * h);
     let weight = Packed::new(Matrix::columns(weight, h), h, 4 * h);
-    for step in 0..t {
+    let mut before = &zeros[..];
+    let steps = memory.gates.chunks_exact_mut(b * wide).zip(memory.cells.chunks_exact_mut(b * h));
+    for (step, (gates, cells)) in steps.enumerate() {
+        vectorised(
+            #[inline(always)]
+            || {
+                for (j, gates) in gates.chunks_exact_mut(wide).enumerate() {
+                    let projected = &projected[(j * t + step) * 4 * h..][..4 * h];
+                    for ((gate, p), b) in gates.iter_mut().zip(projected).zip(bias) {
+                        *gate = p + b;
+                    }
+                }
+            },
+        );
         if step > 0 {
-            let last = Matrix::rows(&hidden[(step - 1) * h..], t * h);
-            product_packed(b, Target::add(&mut gates[step * 4 * h..], t * 4 * h), last, &weight);
+            product_packed(b, Target::add(gates, wide), Matrix::rows(&last, narrow), &weight);
         }
         vectorised(
             #[inline(always)]
             || {
                 for j in 0..b {
-                    let at = (j * t + step) * h;
-                    let (past, now) = cells.split_at_mut(at);
-                    let before = if step > 0 { &past[at - h..] } else { &zero[..] };
+                    let last = &mut last[j * narrow..][..h];
                     activate(
-                        &mut gates[4 * at..4 * (at + h)],
-                        before,
-                        &mut now[..h],
-                        &mut hidden[at..at + h],
+                        &mut gates[j * wide..][..4 * h],
+                        &before[j * h..],
+                        &mut cells[j * h..][..h],
+                        last,
                     );
+                    hidden[(j * t + step) * h..][..h].copy_from_slice(last);
                 }
             },
         );
+        before = cells;
     }
-    (cells, hidden)
+    (memory, hidden)
 }
 
-fn backward(memory: &Recurrence, weight: &[f32], above: &[f32], [b, t, h]: [usize; 3]) -> Buffer {
+/// Gives the gradient of the gates before their activation, `[b, t, 4h]`.
+fn backward(memory: &Recurrence, weight: &[f32], above: &[f32], sizes: [usize; 3]) -> Buffer {
+    let [b, t, h] = sizes;
+    let wide = 4 * h + LINE;
     let zero = vec![0.0; h];
     let mut gradient = Buffer::any(b * t * 4 * h);
-    let (mut next, mut carried) = (Buffer::zeros(b * h), Buffer::zeros(b * h));
+    let mut slopes = Buffer::any(b * wide);
+    let mut next = Buffer::zeros(b * h);
+    let mut carried = Buffer::zeros(b * h);
     let weight = Packed::new(Matrix::rows(weight, h), 4 * h, h);
     for step in (0..t).rev() {
         vectorised(
             #[inline(always)]
             || {
                 for j in 0..b {
-                    let at = (j * t + step) * h;
+                    let (kept, given) = (step * b + j, j * t + step);
                     let parts = Step {
-                        gates: &memory.gates[4 * at..4 * (at + h)],
-                        before: if step > 0 { &memory.cells[at - h..at] } else { &zero },
-                        cell: &memory.cells[at..at + h],
-                        above: &above[at..at + h],
-                        next: &next[j * h..(j + 1) * h],
+                        gates: &memory.gates[kept * wide..][..4 * h],
+                        before: if step > 0 { &memory.cells[(kept - b) * h..] } else { &zero },
+                        cell: &memory.cells[kept * h..],
+                        above: &above[given * h..],
+                        next: &next[j * h..],
                     };
-                    parts.back(&mut carried[j * h..(j + 1) * h], &mut gradient[4 * at..4 * (at + h)]);
+                    let slopes = &mut slopes[j * wide..][..4 * h];
+                    parts.back(&mut carried[j * h..][..h], slopes);
+                    gradient[given * 4 * h..][..4 * h].copy_from_slice(slopes);
                 }
             },
         );
         if step > 0 {
-            let gates = Matrix::rows(&gradient[step * 4 * h..], t * 4 * h);
-            product_packed(b, Target::replace(&mut next, h), gates, &weight);
+            product_packed(b, Target::replace(&mut next, h), Matrix::rows(&slopes, wide), &weight);
         }
     }
     gradient
@@ -173,15 +198,8 @@ impl Operation for Recurrence {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [projected, weight, bias] = inputs else { bail!("recurrence: three operands") };
         let [b, t, h] = sizes(projected, weight)?;
-        let mut gates = Buffer::any(projected.len());
-        let rows = projected.values().chunks_exact(4 * h);
-        for (to, row) in gates.chunks_exact_mut(4 * h).zip(rows) {
-            for ((to, p), b) in to.iter_mut().zip(row).zip(bias.values()) {
-                *to = p + b;
-            }
-        }
-        let (cells, hidden) = forward(&mut gates, weight.values(), [b, t, h]);
-        (self.gates, self.cells) = (gates, cells);
+        let (memory, hidden) = forward(projected.values(), weight.values(), bias.values(), [b, t, h]);
+        *self = memory;
         Ok(Tensor::new(hidden, &[b, t, h]))
     }
 

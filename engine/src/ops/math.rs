@@ -94,6 +94,23 @@ pub(super) fn sum(values: &[f32]) -> f32 {
     sum_pairs(values, values, |v, _| v)
 }
 
+/// The largest element that is a number, found in sixteen lanes.
+#[inline(always)]
+pub(super) fn largest(values: &[f32]) -> f32 {
+    let larger = |a: f32, b: f32| if b > a { b } else { a };
+    let mut lanes = [f32::NEG_INFINITY; 16];
+    let (blocks, rest) = values.as_chunks::<16>();
+    for block in blocks {
+        lanes = std::array::from_fn(|i| larger(lanes[i], block[i]));
+    }
+    for width in [8, 4, 2, 1] {
+        for i in 0..width {
+            lanes[i] = larger(lanes[i], lanes[i + width]);
+        }
+    }
+    rest.iter().copied().fold(lanes[0], larger)
+}
+
 /// Runs `f` compiled for the widest vectors that this processor has. Only what is inlined into `f`
 /// gains. Rust never fuses or reorders f32 operations, so the bytes stay those of plain code.
 #[inline]
