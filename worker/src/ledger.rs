@@ -64,7 +64,7 @@ pub struct Payment {
 }
 
 #[derive(Debug)]
-struct Book {
+struct LedgerFile {
     journal: Journal,
     /// Bytes of the lines that are complete.
     length: u64,
@@ -74,7 +74,7 @@ struct Book {
 #[derive(Debug)]
 pub struct Ledgers {
     folder: PathBuf,
-    books: BTreeMap<String, Book>,
+    by_dataset: BTreeMap<String, LedgerFile>,
 }
 
 impl Ledgers {
@@ -85,7 +85,7 @@ impl Ledgers {
     pub fn open(state_dir: &Path) -> Result<Self, LedgerFault> {
         let folder = state_dir.join(FOLDER);
         let fail = |error| LedgerFault::Io { path: folder.clone(), error };
-        let mut books = BTreeMap::new();
+        let mut by_dataset = BTreeMap::new();
         match fs::read_dir(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(fail(error)),
@@ -93,19 +93,19 @@ impl Ledgers {
                 for entry in entries {
                     let path = entry.map_err(fail)?.path();
                     if path.extension().is_some_and(|ending| ending == ENDING)
-                        && let Some(book) = read(&path)?
+                        && let Some(stored) = read(&path)?
                     {
-                        books.insert(book.journal.dataset().to_owned(), book);
+                        by_dataset.insert(stored.journal.dataset().to_owned(), stored);
                     }
                 }
             }
         }
-        Ok(Self { folder, books })
+        Ok(Self { folder, by_dataset })
     }
 
     /// All journals, by the names of the data sets.
     pub fn journals(&self) -> impl Iterator<Item = &Journal> {
-        self.books.values().map(|book| &book.journal)
+        self.by_dataset.values().map(|stored| &stored.journal)
     }
 
     /// Whether the release may happen.
@@ -114,7 +114,7 @@ impl Ledgers {
     /// [`LedgerFault::Refused`] with what it would cost and how many more would fit.
     pub fn admit(&self, payment: &Payment) -> Result<(), LedgerFault> {
         let Payment { dataset, unit, adjacency, event, gates, .. } = payment;
-        let journal = self.books.get(dataset).map(|book| &book.journal);
+        let journal = self.by_dataset.get(dataset).map(|stored| &stored.journal);
         let empty = privacy::Ledger::new(*unit, *adjacency);
         let ledger = journal.map_or(&empty, Journal::ledger);
         if let Some(journal) = journal.filter(|_| (ledger.unit(), ledger.adjacency()) != (*unit, *adjacency))
@@ -139,8 +139,8 @@ impl Ledgers {
     /// If there is no room for it, or the disk does not take the line; then it must not leave.
     pub fn pay(&mut self, payment: &Payment, digest: &str) -> Result<(), LedgerFault> {
         let Payment { dataset, run, round, unit, adjacency, event, .. } = payment;
-        let (mut journal, mut text, length) = if let Some(book) = self.books.get(dataset) {
-            (book.journal.clone(), String::new(), book.length)
+        let (mut journal, mut text, length) = if let Some(stored) = self.by_dataset.get(dataset) {
+            (stored.journal.clone(), String::new(), stored.length)
         } else {
             let journal = Journal::open(dataset, *unit, *adjacency);
             let text = journal.export();
@@ -160,11 +160,11 @@ impl Ledgers {
     /// # Errors
     /// If the disk does not take the line; then nothing was changed.
     pub fn reset(&mut self, dataset: &str, reason: &str) -> Result<Option<&Journal>, LedgerFault> {
-        let Some(book) = self.books.get(dataset) else { return Ok(None) };
-        let (mut journal, length) = (book.journal.clone(), book.length);
+        let Some(stored) = self.by_dataset.get(dataset) else { return Ok(None) };
+        let (mut journal, length) = (stored.journal.clone(), stored.length);
         let line = journal.reset(reason);
         self.append(journal, length, &line)?;
-        Ok(self.books.get(dataset).map(|book| &book.journal))
+        Ok(self.by_dataset.get(dataset).map(|stored| &stored.journal))
     }
 
     /// Writes behind the complete lines: what a crash left half written is cut off.
@@ -185,18 +185,18 @@ impl Ledgers {
             Ok(())
         };
         write().map_err(|error| LedgerFault::Io { path: path.clone(), error })?;
-        self.books.insert(dataset, Book { journal, length: length + text.len() as u64 });
+        self.by_dataset.insert(dataset, LedgerFile { journal, length: length + text.len() as u64 });
         Ok(())
     }
 }
 
 /// A ledger; `None`: not even its first line is complete, so that nothing was paid by it.
-fn read(path: &Path) -> Result<Option<Book>, LedgerFault> {
+fn read(path: &Path) -> Result<Option<LedgerFile>, LedgerFault> {
     let text = fs::read_to_string(path).map_err(|error| LedgerFault::Io { path: path.to_owned(), error })?;
     let Some(end) = text.rfind('\n') else { return Ok(None) };
     let journal =
         Journal::parse(&text).map_err(|error| LedgerFault::Damaged { path: path.to_owned(), error })?;
-    Ok(Some(Book { journal, length: end as u64 + 1 }))
+    Ok(Some(LedgerFile { journal, length: end as u64 + 1 }))
 }
 
 #[cfg(test)]

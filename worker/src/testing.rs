@@ -35,7 +35,7 @@ type Replies<T> = Result<Response<ReceiverStream<Said<T>>>, Status>;
 
 /// Knowledge of the coordinator, and what it has seen.
 #[derive(Debug, Default)]
-pub(crate) struct Book {
+pub(crate) struct MockState {
     /// Vectors that can be fetched.
     pub(crate) vectors: BTreeMap<Digest, Vector>,
     /// Every fetch: digest and offset.
@@ -61,7 +61,7 @@ pub(crate) struct Book {
 /// The coordinator; stops when dropped.
 pub(crate) struct Coordinator {
     pub(crate) address: String,
-    book: Arc<Mutex<Book>>,
+    state: Arc<Mutex<MockState>>,
     sessions: mpsc::UnboundedReceiver<Conversation>,
     server: JoinHandle<()>,
 }
@@ -73,7 +73,7 @@ pub(crate) struct Conversation {
 }
 
 struct Service {
-    book: Arc<Mutex<Book>>,
+    state: Arc<Mutex<MockState>>,
     sessions: mpsc::UnboundedSender<Conversation>,
 }
 
@@ -81,23 +81,23 @@ impl Coordinator {
     pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        let book = Arc::new(Mutex::new(Book::default()));
+        let state = Arc::new(Mutex::new(MockState::default()));
         let (opened, sessions) = mpsc::unbounded_channel();
-        let service = FleetServer::new(Service { book: Arc::clone(&book), sessions: opened });
+        let service = FleetServer::new(Service { state: Arc::clone(&state), sessions: opened });
         let serving =
             Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener));
         let server = tokio::spawn(async move { serving.await.unwrap() });
-        Self { address, book, sessions, server }
+        Self { address, state, sessions, server }
     }
 
-    pub(crate) fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap()
+    pub(crate) fn state(&self) -> MutexGuard<'_, MockState> {
+        self.state.lock().unwrap()
     }
 
     /// Offers a vector.
     pub(crate) fn hold(&self, vector: &Vector) -> v1::VectorRef {
         let digest = Digest::of_vector(vector);
-        self.book().vectors.insert(digest, Arc::clone(vector));
+        self.state().vectors.insert(digest, Arc::clone(vector));
         v1::VectorRef { name: "w".into(), digest: digest.0.to_vec(), length: vector.len() as u64 }
     }
 
@@ -107,9 +107,9 @@ impl Coordinator {
     }
 
     /// Waits until something was seen.
-    pub(crate) async fn until(&self, what: &str, holds: impl Fn(&Book) -> bool) {
+    pub(crate) async fn until(&self, what: &str, holds: impl Fn(&MockState) -> bool) {
         let polling = async {
-            while !holds(&self.book()) {
+            while !holds(&self.state()) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -154,12 +154,12 @@ impl Fleet for Service {
         let mut messages = request.into_inner();
         let (orders, out) = mpsc::channel(64);
         let (saying, heard) = mpsc::unbounded_channel();
-        let (book, sessions) = (Arc::clone(&self.book), self.sessions.clone());
+        let (state, sessions) = (Arc::clone(&self.state), self.sessions.clone());
         tokio::spawn(async move {
             let Some(Ok(WorkerMessage { body: Some(Body::Hello(_)) })) = messages.next().await else {
                 return;
             };
-            let refusal = book.lock().unwrap().refusals.pop_front();
+            let refusal = state.lock().unwrap().refusals.pop_front();
             let answer = refusal.map_or_else(welcome, |code| {
                 Order::Refusal(v1::Refusal { code: code.into(), detail: "not you".into() })
             });
@@ -179,9 +179,9 @@ impl Fleet for Service {
         let FetchRequest { digest, offset, run: _ } = request.into_inner();
         let digest = Digest::from_bytes(&digest).unwrap();
         let (vector, cut) = {
-            let mut book = self.book.lock().unwrap();
-            book.fetches.push((digest, offset));
-            (book.vectors.get(&digest).cloned(), book.cut_fetch.pop_front())
+            let mut state = self.state.lock().unwrap();
+            state.fetches.push((digest, offset));
+            (state.vectors.get(&digest).cloned(), state.cut_fetch.pop_front())
         };
         let vector = vector.ok_or_else(|| Status::not_found("no such vector"))?;
         let (chunk, out) = mpsc::channel(4);
@@ -199,9 +199,9 @@ impl Fleet for Service {
 
     async fn upload(&self, request: Request<Streaming<UploadRequest>>) -> Replies<UploadReply> {
         let (reply, out) = mpsc::channel(4);
-        let book = Arc::clone(&self.book);
+        let state = Arc::clone(&self.state);
         tokio::spawn(async move {
-            if let Err(status) = receive(&book, request.into_inner(), &reply).await {
+            if let Err(status) = receive(&state, request.into_inner(), &reply).await {
                 let _ = reply.send(Err(status)).await;
             }
         });
@@ -210,7 +210,7 @@ impl Fleet for Service {
 }
 
 async fn receive(
-    book: &Mutex<Book>,
+    state: &Mutex<MockState>,
     mut requests: Streaming<UploadRequest>,
     reply: &mpsc::Sender<Said<UploadReply>>,
 ) -> Result<(), Status> {
@@ -220,15 +220,15 @@ async fn receive(
     let size = |shape: &v1::VectorShape| if shape.element() == v1::ElementType::Ring64 { 8 } else { 4 };
     let length: u64 = header.vectors.iter().map(|shape| shape.length * size(shape)).sum();
     let (mut have, mut cut) = {
-        let mut book = book.lock().unwrap();
-        let have = book.payloads.entry(header.digest.clone()).or_default().len() as u64;
-        book.offers.push(header.clone());
-        (have, if have < length { book.cut_upload.pop_front() } else { None })
+        let mut state = state.lock().unwrap();
+        let have = state.payloads.entry(header.digest.clone()).or_default().len() as u64;
+        state.offers.push(header.clone());
+        (have, if have < length { state.cut_upload.pop_front() } else { None })
     };
     let mut outcome = v1::Outcome::Duplicate;
     if have < length {
         outcome = v1::Outcome::Applied;
-        book.lock().unwrap().asked.push(have);
+        state.lock().unwrap().asked.push(have);
         say(reply, Reply::Ready(v1::UploadReady { offset: have })).await;
     }
     while have < length {
@@ -242,8 +242,8 @@ async fn receive(
         assert_eq!(chunk.offset, have);
         assert_eq!(chunk.crc32c, proto::chunk::chunk(0, chunk.data.clone()).crc32c);
         have += chunk.data.len() as u64;
-        let mut book = book.lock().unwrap();
-        let payload = book.payloads.entry(header.digest.clone()).or_default();
+        let mut state = state.lock().unwrap();
+        let payload = state.payloads.entry(header.digest.clone()).or_default();
         // A later offer of the same payload may have taken over.
         if payload.len() as u64 != chunk.offset {
             return Err(Status::aborted("offered elsewhere"));
@@ -251,10 +251,10 @@ async fn receive(
         payload.extend_from_slice(&chunk.data);
     }
     let verdict = {
-        let book = &mut *book.lock().unwrap();
-        assert_eq!(header.digest, Digest::of(&book.payloads[&header.digest]).0);
-        book.judged.push(header);
-        book.verdicts.pop_front()
+        let state = &mut *state.lock().unwrap();
+        assert_eq!(header.digest, Digest::of(&state.payloads[&header.digest]).0);
+        state.judged.push(header);
+        state.verdicts.pop_front()
     };
     let plain = v1::UploadVerdict { outcome: outcome.into(), reason: 0, detail: String::new() };
     say(reply, Reply::Verdict(verdict.unwrap_or(plain))).await;

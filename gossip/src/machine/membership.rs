@@ -22,16 +22,16 @@ pub struct Member {
 
 /// Ordered so that the later fact wins: a higher incarnation over a lower one, gone over live.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Standing {
+struct MemberStatus {
     incarnation: u64,
     gone: bool,
     /// Number of examples that the member trains on; 0: not told.
     examples: u64,
 }
 
-/// The latest known standing of each peer.
+/// The latest known status of each peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership(BTreeMap<u64, Standing>);
+pub struct Membership(BTreeMap<u64, MemberStatus>);
 
 impl Membership {
     /// All of them live.
@@ -44,31 +44,31 @@ impl Membership {
     /// A number that grows with every change: the epoch. Two peers of equal epoch may know different
     /// changes; after merging they know both, and the epoch is higher.
     pub fn epoch(&self) -> u64 {
-        self.0.values().map(|standing| 1 + 2 * standing.incarnation + u64::from(standing.gone)).sum()
+        self.0.values().map(|status| 1 + 2 * status.incarnation + u64::from(status.gone)).sum()
     }
 
     /// Adds a member, unless it was evicted or a later incarnation is known.
     pub fn admit(&mut self, member: Member) {
-        self.note(member.id, Standing { incarnation: member.incarnation, gone: false, examples: 0 });
+        self.note(member.id, MemberStatus { incarnation: member.incarnation, gone: false, examples: 0 });
     }
 
     /// Records that a member left, crashed or was cut off: for ever.
     pub fn evict(&mut self, member: Member) {
-        self.note(member.id, Standing { incarnation: member.incarnation, gone: true, examples: 0 });
+        self.note(member.id, MemberStatus { incarnation: member.incarnation, gone: true, examples: 0 });
     }
 
     /// Takes over all that `other` knows later; says whether anything changed.
     pub fn merge(&mut self, other: &Self) -> bool {
         let mut changed = false;
-        for (id, standing) in &other.0 {
-            changed |= self.note(*id, *standing);
+        for (id, status) in &other.0 {
+            changed |= self.note(*id, *status);
         }
         changed
     }
 
-    fn note(&mut self, id: u64, standing: Standing) -> bool {
-        let before = self.0.insert(id, standing);
-        let known = before.map_or(standing, |before| before.max(standing));
+    fn note(&mut self, id: u64, status: MemberStatus) -> bool {
+        let before = self.0.insert(id, status);
+        let known = before.map_or(status, |before| before.max(status));
         self.0.insert(id, known);
         before != Some(known)
     }
@@ -77,7 +77,7 @@ impl Membership {
     /// alike.
     pub fn weigh(&mut self, member: Member, examples: u64) {
         if self.is_live(member) {
-            self.note(member.id, Standing { incarnation: member.incarnation, gone: false, examples });
+            self.note(member.id, MemberStatus { incarnation: member.incarnation, gone: false, examples });
         }
     }
 
@@ -90,41 +90,38 @@ impl Membership {
     /// Factor on the changes of a live member with which, in the sum over all, every example counts alike:
     /// `n · examples / Σ examples`, exactly 1 where all have as many.
     pub fn weight(&self, member: Member) -> f64 {
-        let live = self.0.values().filter(|standing| !standing.gone);
-        let (n, all) =
-            live.fold((0, 0_u128), |(n, all), standing| (n + 1, all + u128::from(standing.examples)));
+        let live = self.0.values().filter(|status| !status.gone);
+        let (n, all) = live.fold((0, 0_u128), |(n, all), status| (n + 1, all + u128::from(status.examples)));
         let own = n * u128::from(self.examples(member));
         if own == all { 1.0 } else { own as f64 / all as f64 }
     }
 
     /// Everybody of whom something is known, by ascending id, and whether that incarnation is over.
     pub fn all(&self) -> impl Iterator<Item = (Member, bool)> {
-        self.0
-            .iter()
-            .map(|(id, standing)| (Member { id: *id, incarnation: standing.incarnation }, standing.gone))
+        self.0.iter().map(|(id, status)| (Member { id: *id, incarnation: status.incarnation }, status.gone))
     }
 
     /// Live members, by ascending id: their order gives the positions in the topology.
     pub fn live(&self) -> Vec<Member> {
-        let live = self.0.iter().filter(|(_, standing)| !standing.gone);
-        live.map(|(id, standing)| Member { id: *id, incarnation: standing.incarnation }).collect()
+        let live = self.0.iter().filter(|(_, status)| !status.gone);
+        live.map(|(id, status)| Member { id: *id, incarnation: status.incarnation }).collect()
     }
 
     /// Whether that incarnation takes part.
     pub fn is_live(&self, member: Member) -> bool {
-        let same = |known: &Standing| known.incarnation == member.incarnation && !known.gone;
+        let same = |known: &MemberStatus| known.incarnation == member.incarnation && !known.gone;
         self.0.get(&member.id).is_some_and(same)
     }
 
     /// Whether that incarnation is known to be over.
     pub fn is_gone(&self, member: Member) -> bool {
-        let later = |known: &Standing| (known.incarnation, known.gone) >= (member.incarnation, true);
+        let later = |known: &MemberStatus| (known.incarnation, known.gone) >= (member.incarnation, true);
         self.0.get(&member.id).is_some_and(later)
     }
 
     /// The member as which `id` may come back: its next incarnation.
     pub fn next(&self, id: u64) -> Member {
-        let incarnation = self.0.get(&id).map_or(0, |standing| standing.incarnation + 1);
+        let incarnation = self.0.get(&id).map_or(0, |status| status.incarnation + 1);
         Member { id, incarnation }
     }
 }

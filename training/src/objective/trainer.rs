@@ -323,7 +323,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         for epoch in 0.. {
             let mut batches = self.epoch(epoch);
             batches.truncate((due - done) as usize);
-            let parts = Parts::of(&batches, job.spec.local.accumulate);
+            let parts = MicroBatches::of(&batches, job.spec.local.accumulate);
             self.begin(epoch, &parts.examples)?;
             for number in 0..parts.of_batch.len() {
                 let mut passes = 0;
@@ -471,12 +471,12 @@ fn check_length(sum: &[f32], records: usize, bound: RecordBound) -> Result<(), T
 }
 
 /// Mini-batches as they are announced: each in so many parts, whose gradients are added up.
-struct Parts {
+struct MicroBatches {
     examples: Vec<Vec<usize>>,
     of_batch: Vec<std::ops::Range<usize>>,
 }
 
-impl Parts {
+impl MicroBatches {
     fn of(batches: &[Vec<usize>], accumulate: usize) -> Self {
         let (mut examples, mut of_batch) = (Vec::new(), Vec::new());
         for batch in batches {
@@ -493,7 +493,7 @@ impl Parts {
 /// gives the loss.
 fn gradient_of_parts(
     objective: &mut impl Objective,
-    parts: &Parts,
+    parts: &MicroBatches,
     step: Step,
     w: &[f32],
     gradient: &mut [f32],

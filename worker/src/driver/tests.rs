@@ -3,7 +3,7 @@
 mod secure;
 
 use super::*;
-use crate::testing::{Book, Conversation, Coordinator};
+use crate::testing::{Conversation, Coordinator, MockState};
 use algorithms::{LocalRun, Vector};
 use proto::{
     chunk::bytes_of,
@@ -184,16 +184,16 @@ async fn an_assignment_becomes_an_upload_and_a_held_model_is_not_fetched_again()
     let w = model(1.0);
     let held = coordinator.hold(&w);
     session.order(Order::Assignment(assignment(0, &held))).await;
-    coordinator.until("the first upload", |book| book.judged.len() == 1).await;
+    coordinator.until("the first upload", |state| state.judged.len() == 1).await;
     session.order(Order::Closed(v1::RoundClosed { run: "r-1".into(), round: 0, included: true })).await;
     session.order(Order::Assignment(assignment(1, &held))).await;
-    coordinator.until("the second upload", |book| book.judged.len() == 2).await;
+    coordinator.until("the second upload", |state| state.judged.len() == 2).await;
     let (bytes, digest) = halved(&w);
     {
-        let book = coordinator.book();
-        assert!(book.payloads[&digest] == bytes, "other bytes");
-        assert_eq!(book.fetches.len(), 1, "the second round's model was held");
-        let header = &book.offers[0];
+        let state = coordinator.state();
+        assert!(state.payloads[&digest] == bytes, "other bytes");
+        assert_eq!(state.fetches.len(), 1, "the second round's model was held");
+        let header = &state.offers[0];
         let facts = (header.examples, header.steps, header.lr, header.train_loss);
         assert_eq!(facts, (7, 2, 0.5, 0.25));
         assert_eq!((header.run.as_str(), header.round, header.worker.as_str()), ("r-1", 0, "w1"));
@@ -212,10 +212,10 @@ async fn the_same_assignment_again_offers_the_same_bytes_without_training() {
     }
     assert_eq!(worker.trained(), 1);
     {
-        let book = coordinator.book();
-        assert_eq!(book.judged.len(), 3);
-        assert!(book.judged.windows(2).all(|pair| pair[0] == pair[1]));
-        assert_eq!(book.asked, [0], "sent once");
+        let state = coordinator.state();
+        assert_eq!(state.judged.len(), 3);
+        assert!(state.judged.windows(2).all(|pair| pair[0] == pair[1]));
+        assert_eq!(state.asked, [0], "sent once");
     }
     worker.stop().await;
 }
@@ -225,18 +225,19 @@ async fn a_lost_connection_costs_neither_the_training_nor_the_bytes_sent() {
     let (mut coordinator, _dir, worker, session) = bed().await;
     let w = model(1.0);
     let held = coordinator.hold(&w);
-    coordinator.book().cut_upload.extend([2, 0, 0]);
+    coordinator.state().cut_upload.extend([2, 0, 0]);
     session.order(Order::Assignment(assignment(0, &held))).await;
     let (bytes, digest) = halved(&w);
-    let half =
-        |book: &Book| book.payloads.get(&digest).is_some_and(|payload| payload.len() >= 2 * CHUNK_BYTES);
+    let half = |state: &MockState| {
+        state.payloads.get(&digest).is_some_and(|payload| payload.len() >= 2 * CHUNK_BYTES)
+    };
     coordinator.until("half an upload", half).await;
     session.cut().await;
     let session = coordinator.session().await;
     session.order(Order::Assignment(assignment(0, &held))).await;
-    coordinator.until("the rest", |book| book.payloads[&digest] == bytes).await;
+    coordinator.until("the rest", |state| state.payloads[&digest] == bytes).await;
     assert_eq!(worker.trained(), 1);
-    let asked = coordinator.book().asked.clone();
+    let asked = coordinator.state().asked.clone();
     assert!(
         asked.len() > 1 && asked[1..].iter().all(|offset| *offset >= 2 * CHUNK_BYTES as u64),
         "{asked:?}"
@@ -254,8 +255,8 @@ async fn client_state_survives_a_restart_and_its_loss_is_declined() {
         let worker = Worker::start(&coordinator, dir.path());
         let session = coordinator.session().await;
         session.order(Order::Assignment(scaffold(&coordinator, round, committed))).await;
-        coordinator.until("an offer", |book| book.offers.iter().any(|offer| offer.round == round)).await;
-        digests.push(coordinator.book().offers.last().unwrap().digest.clone());
+        coordinator.until("an offer", |state| state.offers.iter().any(|offer| offer.round == round)).await;
+        digests.push(coordinator.state().offers.last().unwrap().digest.clone());
         worker.stop().await;
     }
     assert_ne!(digests[0], digests[1], "round 1 trains with the state of round 0");
@@ -280,13 +281,13 @@ async fn a_pending_upload_survives_a_crash_to_the_byte() {
         let worker = Worker::start(&coordinator, dir.path());
         let session = coordinator.session().await;
         session.order(Order::Assignment(scaffold(&coordinator, 0, None))).await;
-        coordinator.until("an offer", |book| book.judged.len() == offers).await;
+        coordinator.until("an offer", |state| state.judged.len() == offers).await;
         trained += worker.trained();
         worker.stop().await;
     }
     assert_eq!(trained, 1);
-    let book = coordinator.book();
-    assert_eq!(book.judged[0], book.judged[1]);
+    let state = coordinator.state();
+    assert_eq!(state.judged[0], state.judged[1]);
 }
 
 #[tokio::test]
@@ -298,14 +299,14 @@ async fn a_faulty_update_is_not_sent_again() {
         reason: v1::RejectReason::Norm.into(),
         detail: "norm 9, at most 1".into(),
     };
-    coordinator.book().verdicts.push_back(verdict);
+    coordinator.state().verdicts.push_back(verdict);
     session.order(Order::Assignment(assignment(0, &held))).await;
     idle(&mut session, &held).await;
     session.order(Order::Assignment(assignment(0, &held))).await;
     let Body::Decline(decline) = session.hear().await else { panic!("nobody may wait for it") };
     assert!(decline.detail.contains("norm 9, at most 1"), "{}", decline.detail);
     idle(&mut session, &held).await;
-    assert_eq!((coordinator.book().offers.len(), worker.trained()), (1, 1));
+    assert_eq!((coordinator.state().offers.len(), worker.trained()), (1, 1));
     worker.stop().await;
 }
 
@@ -331,7 +332,7 @@ async fn what_cannot_be_trained_is_declined_and_the_worker_goes_on() {
         assert!(decline.detail.contains(detail), "{}", decline.detail);
     }
     session.order(Order::Assignment(assignment(BUG + 1, &held))).await;
-    coordinator.until("an offer", |book| book.offers.len() == 1).await;
+    coordinator.until("an offer", |state| state.offers.len() == 1).await;
     worker.stop().await;
 }
 
@@ -340,11 +341,11 @@ async fn abandoned_training_stops_and_shutdown_does_not_wait_for_it() {
     let (coordinator, dir, worker, session) = bed().await;
     let held = coordinator.hold(&model(1.0));
     session.order(Order::Assignment(assignment(ENDLESS, &held))).await;
-    coordinator.until("the fetch", |book| !book.fetches.is_empty()).await;
+    coordinator.until("the fetch", |state| !state.fetches.is_empty()).await;
     let reason = v1::AbandonReason::Paused.into();
     session.order(Order::Abandon(v1::Abandon { run: "r-1".into(), round: ENDLESS, reason })).await;
     session.order(Order::Assignment(assignment(5, &held))).await;
-    coordinator.until("an offer", |book| book.offers.len() == 1).await;
+    coordinator.until("an offer", |state| state.offers.len() == 1).await;
     session.order(Order::Assignment(assignment(ENDLESS + 1, &held))).await;
     let began = Instant::now();
     worker.stop().await;
@@ -356,11 +357,11 @@ async fn abandoned_training_stops_and_shutdown_does_not_wait_for_it() {
 #[tokio::test]
 async fn refusals_are_survived_or_end_the_worker() {
     let mut coordinator = Coordinator::start().await;
-    coordinator.book().refusals.extend([ErrorCode::Name, ErrorCode::Draining]);
+    coordinator.state().refusals.extend([ErrorCode::Name, ErrorCode::Draining]);
     let dir = tempfile::tempdir().unwrap();
     let worker = Worker::start(&coordinator, dir.path());
     let session = coordinator.session().await;
-    coordinator.book().refusals.push_back(ErrorCode::Incompatible);
+    coordinator.state().refusals.push_back(ErrorCode::Incompatible);
     session.cut().await;
     let error = worker.running.await.unwrap().unwrap_err();
     assert!(matches!(&error, WorkerError::Refused { detail, .. } if detail.contains("not you")), "{error}");
@@ -380,7 +381,7 @@ async fn health_follows_the_session_and_the_drain() {
     let mut coordinator = Coordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let address = free_address();
-    coordinator.book().refusals.push_back(ErrorCode::Draining);
+    coordinator.state().refusals.push_back(ErrorCode::Draining);
     let config = Config { health: Some(address), ..config(&coordinator, dir.path()) };
     let worker = Worker::configured(config);
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();

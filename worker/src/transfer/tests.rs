@@ -45,7 +45,7 @@ async fn a_broken_fetch_goes_on_where_it_stopped() {
     let coordinator = Coordinator::start().await;
     let sent = vector(300_000);
     coordinator.hold(&sent);
-    coordinator.book().cut_fetch.extend([2, 0, 1]);
+    coordinator.state().cut_fetch.extend([2, 0, 1]);
     let (_up, mut line) = line(&coordinator);
     let mut reports = Vec::new();
     let digest = Digest::of_vector(&sent);
@@ -53,7 +53,7 @@ async fn a_broken_fetch_goes_on_where_it_stopped() {
         .await
         .unwrap();
     assert!(got == *sent, "other values");
-    let offsets: Vec<u64> = coordinator.book().fetches.iter().map(|(_, offset)| *offset).collect();
+    let offsets: Vec<u64> = coordinator.state().fetches.iter().map(|(_, offset)| *offset).collect();
     assert_eq!(offsets, [0, 2 * CHUNK, 2 * CHUNK, 3 * CHUNK]);
     assert!(reports.is_sorted() && reports.last() == Some(&1_200_000), "{reports:?}");
 }
@@ -66,28 +66,28 @@ async fn what_cannot_be_fetched_is_an_error_at_once() {
     let error = fetch(&mut line, "run-1", unknown, vec![0.0; 3], &mut |_| {}).await.unwrap_err();
     assert!(matches!(&error, TransferError::Refused(why) if why.contains("no such vector")), "{error}");
     let wrong = vector(3);
-    coordinator.book().vectors.insert(unknown, wrong);
+    coordinator.state().vectors.insert(unknown, wrong);
     let error = fetch(&mut line, "run-1", unknown, vec![0.0; 3], &mut |_| {}).await.unwrap_err();
     assert!(matches!(&error, TransferError::Damaged(why) if why.contains(&unknown.to_string())), "{error}");
-    assert_eq!(coordinator.book().fetches.len(), 4, "tried three times");
+    assert_eq!(coordinator.state().fetches.len(), 4, "tried three times");
 }
 
 #[tokio::test]
 async fn a_broken_upload_goes_on_where_the_coordinator_wants_it() {
     let coordinator = Coordinator::start().await;
     let (a, b) = (vector(200_000), vector(100_001));
-    coordinator.book().cut_upload.extend([3, 0]);
+    coordinator.state().cut_upload.extend([3, 0]);
     let (_up, mut line) = line(&coordinator);
     let offer = offer(&[("a", &a), ("b", &b)]);
     let verdict = upload(&mut line, &offer, &mut |_| {}).await.unwrap();
     assert_eq!(verdict, Verdict::Counted { again: false });
     let whole = [bytes_of(&a), bytes_of(&b)].concat();
-    assert!(coordinator.book().payloads[&offer.header.digest] == whole, "other bytes");
+    assert!(coordinator.state().payloads[&offer.header.digest] == whole, "other bytes");
     // The vector's border is not a chunk's: the third chunk ends within 800,000 bytes.
-    assert_eq!(coordinator.book().asked, [0, 3 * CHUNK, 3 * CHUNK]);
+    assert_eq!(coordinator.state().asked, [0, 3 * CHUNK, 3 * CHUNK]);
     let again = upload(&mut line, &offer, &mut |_| {}).await.unwrap();
     assert_eq!(again, Verdict::Counted { again: true });
-    assert_eq!(coordinator.book().asked.len(), 3, "nothing was sent again");
+    assert_eq!(coordinator.state().asked.len(), 3, "nothing was sent again");
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn a_transfer_waits_for_the_session() {
     let fetching = fetch(&mut line, "run-1", digest, vec![f32::NAN; sent.len()], &mut report);
     let connecting = async {
         tokio::task::yield_now().await;
-        assert!(coordinator.book().fetches.is_empty());
+        assert!(coordinator.state().fetches.is_empty());
         up.send_replace(Some(live(&coordinator)));
     };
     let (got, ()) = tokio::join!(fetching, connecting);

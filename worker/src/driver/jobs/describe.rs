@@ -44,7 +44,7 @@ pub(in crate::driver) struct Described {
 
 /// Descriptions that were told, by data set.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Told(BTreeMap<String, Vec<Site>>);
+struct Disclosures(BTreeMap<String, Vec<Site>>);
 
 impl Descriptions {
     pub(in crate::driver) fn new(config: &Config) -> Self {
@@ -89,15 +89,15 @@ impl Descriptions {
         serde_json::to_string(&sites).map_err(|error| self.unusable(&error))
     }
 
-    fn read(&self) -> Result<Told, TrainError> {
+    fn read(&self) -> Result<Disclosures, TrainError> {
         match fs::read(&self.file) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| self.unusable(&error)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Told::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Disclosures::default()),
             Err(error) => Err(self.unusable(&error)),
         }
     }
 
-    fn write(&self, told: &Told) -> io::Result<()> {
+    fn write(&self, told: &Disclosures) -> io::Result<()> {
         let text = serde_json::to_vec(told)?;
         files::replace_file(&self.file, files::SECRET, |out| out.write_all(&text))
     }

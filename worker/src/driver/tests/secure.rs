@@ -52,14 +52,14 @@ async fn an_update_leaves_masked_with_constant_facts_and_the_same_bytes_after_a_
         let members = members(introduction(&mut session).await, &assignment);
         session.order(Order::Assignment(assignment.clone())).await;
         session.order(Order::Mask(members)).await;
-        coordinator.until("a masked update", |book| book.judged.len() == offers).await;
+        coordinator.until("a masked update", |state| state.judged.len() == offers).await;
         trained += worker.trained();
         worker.stop().await;
     }
     assert_eq!(trained, 1);
-    let book = coordinator.book();
-    let header = &book.judged[0];
-    assert_eq!(*header, book.judged[1]);
+    let state = coordinator.state();
+    let header = &state.judged[0];
+    assert_eq!(*header, state.judged[1]);
     let facts = (header.examples, header.steps, header.lr, header.train_loss, header.seconds);
     assert_eq!(facts, (1, 1, 0.5, 0.0, 0.0));
     let names: Vec<&str> = header.vectors.iter().map(|vector| vector.name.as_str()).collect();
@@ -79,7 +79,7 @@ async fn an_update_of_another_model_stays_where_it_is() {
     session.order(Order::Mask(members)).await;
     let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
     assert!(decline.detail.contains("trained on something else"), "{}", decline.detail);
-    assert!(coordinator.book().offers.is_empty());
+    assert!(coordinator.state().offers.is_empty());
     worker.stop().await;
 }
 
