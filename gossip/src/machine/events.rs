@@ -1,6 +1,6 @@
 //! Events that go into a [`super::Machine`], and actions that come out of it.
 
-use super::{Done, Envelope, Membership, Method};
+use super::{Body, Done, Envelope, Member, Membership, Method};
 use crate::{Mass, MixingError, Topology, report::Mode};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -43,6 +43,13 @@ pub struct Config {
     pub deadline_ms: Option<u64>,
     /// Milliseconds until a transfer or a question is repeated; doubles up to eight times this.
     pub retry_ms: u64,
+}
+
+impl Config {
+    /// Whether rounds are closed in step, so that what arrives waits for its round.
+    pub(super) fn in_step(&self) -> bool {
+        self.barrier == Barrier::Synchronous
+    }
 }
 
 /// Event in the life of a node.
@@ -103,6 +110,31 @@ pub enum Action<T> {
     Left,
     /// An event that makes no sense, and why; nothing was changed.
     Ignored(String),
+}
+
+/// Actions of the event that is being handled, in order.
+#[derive(Debug, Clone)]
+pub(super) struct Outbox<T> {
+    from: Member,
+    actions: Vec<Action<T>>,
+}
+
+impl<T> Outbox<T> {
+    pub(super) fn new(from: Member) -> Self {
+        Self { from, actions: Vec::new() }
+    }
+
+    pub(super) fn push(&mut self, action: Action<T>) {
+        self.actions.push(action);
+    }
+
+    pub(super) fn send(&mut self, to: Member, body: Body<T>) {
+        self.push(Action::Send(Envelope { from: self.from, to, body }));
+    }
+
+    pub(super) fn take(&mut self) -> Vec<Action<T>> {
+        std::mem::take(&mut self.actions)
+    }
 }
 
 /// Why there is no such machine.

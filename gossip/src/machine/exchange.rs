@@ -5,9 +5,12 @@
 //!
 //! A rule by which the receiver keeps its own share when nothing arrives would be biased.
 
+use super::graph::Graph;
 use super::link::Link;
 use super::message::{Content, Payload, Refusal, Transfer, Verdict};
-use super::{Held, Machine, Phase};
+use super::mixer::Mixer;
+use super::public::{counted, make_up};
+use super::{Config, Member, Phase, State};
 use crate::kernel::Scalar;
 
 /// Payloads that the two ends of an exchange gave each other.
@@ -17,93 +20,88 @@ pub(super) struct Ends<'a, T> {
     pub(super) theirs: &'a [T],
 }
 
-impl<T: Scalar> Machine<T> {
-    /// Sends this round's offers.
-    pub(super) fn offer(&mut self) {
-        let by_link = self.config.method.by_link();
-        let model = (!by_link).then(|| Payload::from(self.state.x.clone()));
-        self.state.base = model.clone().filter(|_| self.in_step());
-        self.in_use = 1;
-        let (round, epoch) = self.moment();
-        let (now, me) = (self.now, self.state.me);
-        for (peer, weight) in self.column().into_iter().filter(|(peer, _)| peer.id > me.id) {
-            let Some(link) = self.state.links.get_mut(&peer.id).filter(|link| link.free()) else { continue };
-            if let Some(payload) = model.clone().or_else(|| link.owed.take()) {
-                link.begin(round, epoch, Content::Offer { weight }, payload).retry_at = now;
-            }
-        }
-        self.hear_waiting();
-    }
-
-    /// Looks again at what had to wait.
-    pub(super) fn hear_waiting(&mut self) {
-        let links = self.state.links.values_mut();
-        let waiting: Vec<_> = links.filter_map(|link| Some((link.peer, link.waiting.take()?))).collect();
-        for (peer, transfer) in waiting {
-            self.transfer(peer, transfer);
+/// Sends this round's offers.
+pub(super) fn offer<T: Scalar>(state: &mut State<T>, config: &Config, column: Vec<(Member, f64)>, now: u64) {
+    let by_link = config.method.by_link();
+    let model = (!by_link).then(|| Payload::from(state.x.clone()));
+    state.base = model.clone().filter(|_| config.in_step());
+    let (round, epoch) = state.moment();
+    let me = state.me;
+    for (peer, weight) in column.into_iter().filter(|(peer, _)| peer.id > me.id) {
+        let Some(link) = state.links.get_mut(&peer.id).filter(|link| link.free()) else { continue };
+        if let Some(payload) = model.clone().or_else(|| link.owed.take()) {
+            link.begin(round, epoch, Content::Offer { weight }, payload).retry_at = now;
         }
     }
+}
 
+/// A node's round, as far as it decides about exchanges.
+pub(super) struct Exchange<'a, T> {
+    pub(super) graph: &'a Graph,
+    pub(super) round: u64,
+    pub(super) phase: Phase,
+    /// The model after training, while a synchronous round is open.
+    pub(super) base: Option<&'a Payload<T>>,
+}
+
+impl<T: Scalar> Exchange<'_, T> {
     /// Answers an offer with the model as it is, or, in step, as it was when the round was trained.
-    pub(super) fn answer(&mut self, peer: u64, offer: &Transfer<T>, weight: f64) -> Option<Verdict<T>> {
+    pub(super) fn answer(
+        &self,
+        mixer: &mut Mixer<'_, T>,
+        link: &mut Link<T>,
+        offer: &Transfer<T>,
+        weight: f64,
+    ) -> Option<Verdict<T>> {
+        let peer = link.peer.id;
+        let method = mixer.config.method;
         let late = Some(Verdict::Refused(Refusal::Late));
-        if self.in_step() {
-            let waiting = matches!(self.state.phase, Phase::Waiting { .. });
-            match offer.round.cmp(&self.state.round) {
+        if mixer.config.in_step() {
+            let waiting = matches!(self.phase, Phase::Waiting { .. });
+            match offer.round.cmp(&self.round) {
                 std::cmp::Ordering::Less => return late,
                 std::cmp::Ordering::Equal if waiting => {}
-                _ if self.state.phase == Phase::Leaving => return late,
+                _ if self.phase == Phase::Leaving => return late,
                 _ => return None,
             }
         }
-        if !self.agrees(peer, offer.round, weight) {
+        if !self.graph.agrees(peer, offer.round, weight) {
             return Some(Verdict::Refused(Refusal::Disagreement));
         }
-        if self.config.method.by_link() {
-            let method = self.config.method;
+        if method.by_link() {
             // Nothing to give, which happens when the membership has just changed: nothing is taken either.
-            let Some(link) = self.state.links.get_mut(&peer) else { return late };
             let Some(mine) = link.owed.take() else { return late };
             link.exchanged(method, &mine, &offer.payload);
             return Some(Verdict::Answered(mine));
         }
-        let mine = self.state.base.clone().unwrap_or_else(|| Payload::from(self.state.x.clone()));
-        self.move_towards(peer, offer, weight, Ends { mine: &mine, theirs: &offer.payload });
+        let mine = self.base.cloned().unwrap_or_else(|| Payload::from(mixer.x.clone()));
+        mixer.move_towards(peer, offer, weight, Ends { mine: &mine, theirs: &offer.payload });
         Some(Verdict::Answered(mine))
     }
 
-    /// Whether the edge to `peer` has that weight in that round as this node sees it.
-    fn agrees(&self, peer: u64, round: u64, weight: f64) -> bool {
-        let at = |id| self.live.binary_search_by_key(&id, |member| member.id).ok();
-        let (Some(peer), Some(me)) = (at(peer), at(self.state.me.id)) else { return false };
-        let mixing = self.schedule.mixing(round);
-        mixing.column(peer).iter().any(|share| share.to == me && share.weight == weight)
-    }
-
-    /// The offering end of an exchange that the other end has decided.
-    pub(super) fn answered(&mut self, link: &mut Link<T>, offer: &Transfer<T>, theirs: &Payload<T>) {
-        let (peer, method) = (link.peer.id, self.config.method);
-        let sound = theirs.len() == offer.payload.len() && T::all_finite(theirs) && self.counted(theirs);
+    /// The offering end of an exchange that the other end has decided. An error says why the answer is ignored.
+    pub(super) fn answered(
+        &self,
+        mixer: &mut Mixer<'_, T>,
+        link: &mut Link<T>,
+        offer: &Transfer<T>,
+        theirs: &Payload<T>,
+    ) -> Result<(), String> {
+        let (peer, method) = (link.peer.id, mixer.config.method);
+        let sound = theirs.len() == offer.payload.len() && T::all_finite(theirs) && counted(method, theirs);
         let ends = Ends { mine: &offer.payload, theirs };
         match offer.content {
             Content::Offer { weight } if sound && method.by_link() => {
                 link.exchanged(method, &offer.payload, theirs);
-                self.make_up(offer.round, weight, ends);
+                make_up(mixer.x, mixer.config, self.round.saturating_sub(offer.round), weight, ends);
             }
-            Content::Offer { weight } if sound => self.move_towards(peer, offer, weight, ends),
+            Content::Offer { weight } if sound => mixer.move_towards(peer, offer, weight, ends),
             _ => {
-                let what =
-                    format!("peer {peer} answered with a payload that is not finite or of another shape");
-                self.actions.push(super::Action::Ignored(what));
+                return Err(format!(
+                    "peer {peer} answered with a payload that is not finite or of another shape"
+                ));
             }
         }
-    }
-
-    /// `x += weight · (theirs − mine)`: the exact opposite of what happens at the other end.
-    fn move_towards(&mut self, peer: u64, offer: &Transfer<T>, weight: f64, ends: Ends<'_, T>) {
-        let mut payload = self.fresh();
-        T::towards(T::of(weight), (ends.mine, ends.theirs), &mut payload);
-        let payload = self.without_tracked(offer.epoch, payload.into());
-        self.take(offer.round, peer, Held { mass: crate::Mass::ZERO, payload });
+        Ok(())
     }
 }

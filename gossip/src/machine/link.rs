@@ -12,6 +12,10 @@ use super::message::{Content, Payload, Transfer, Verdict};
 use super::{Member, Vector};
 use crate::{Mass, kernel::Scalar};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Links of a node, by the id of the peer.
+pub(super) type Links<T> = BTreeMap<u64, Link<T>>;
 
 /// Both directions between two members.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -171,6 +175,24 @@ impl<T: Scalar> Link<T> {
     pub(super) fn has_taken(&self, seq: u64) -> bool {
         let refused = matches!(self.verdict, Some(Verdict::Refused(_)));
         seq <= self.last && !(refused && seq == self.last)
+    }
+}
+
+impl<T> Link<T> {
+    /// Every vector that the link holds, in a fixed order.
+    pub(super) fn vectors(&mut self) -> impl Iterator<Item = &mut Vector<T>> {
+        let under_way = self.under_way.as_mut().map(|under_way| &mut under_way.transfer.payload);
+        let answered = match &mut self.verdict {
+            Some(Verdict::Answered(payload)) => Some(payload),
+            _ => None,
+        };
+        let waiting = self.waiting.as_mut().map(|transfer| &mut transfer.payload);
+        let owed = match &mut self.owed {
+            Owed::This(payload) => Some(payload),
+            Owed::Untold | Owed::Settled => None,
+        };
+        let payloads = [under_way, answered, waiting, owed].into_iter().flatten();
+        payloads.map(|payload| &mut payload.values).chain([&mut self.got])
     }
 }
 

@@ -16,7 +16,10 @@
 //! and packs what it is given. Compressed payloads hold the decoded vector and its words: the machine
 //! computes with the one, the wire carries the other.
 
-use super::{Machine, Vector, link::Owed, message::Payload, own::OwnMemory};
+use super::{
+    Config, Payload, Phase, State, Vector, graph::Graph, link::Owed, own::OwnMemory, public::owe,
+    vector::Pool,
+};
 use crate::kernel::{Scalar, add, axpy};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -85,7 +88,7 @@ pub(super) enum Memory<T> {
     Own(OwnMemory<T>),
 }
 
-/// Training that is to be done, see [`Machine::train_request`].
+/// Training that is to be done, see [`super::Machine::train_request`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TrainRequest<T> {
     /// Start of the local steps: d parameters.
@@ -98,6 +101,26 @@ pub struct TrainRequest<T> {
 }
 
 impl<T: Scalar> TrainRequest<T> {
+    /// The training that is to be done; `None` without mass.
+    pub(super) fn of(state: &State<T>, config: &Config) -> Option<Self> {
+        let model = state.model(config.method)?;
+        let (mut shift, mut copy) = (None, None);
+        match (&state.memory, config.method) {
+            (Memory::Momentum { m, .. }, Method::Momentum { theta }) => {
+                shift = Some(Arc::new(m.iter().map(|m| T::of(theta) * *m).collect()));
+            }
+            (Memory::Gradient(gradient), _) => {
+                let y = &state.x[state.layout(config.method).parameters()..];
+                shift = Some(Arc::new(y.iter().zip(&**gradient).map(|(y, g)| *y - *g).collect()));
+            }
+            (Memory::Copy(public), _) => copy = Some(public.clone()),
+            _ => {}
+        }
+        let tracks = config.method == Method::Tracking;
+        let weight = if config.weighted { state.membership.weight(state.me) } else { 1.0 };
+        Some(Self { model, shift, copy, tracks, weight })
+    }
+
     /// Gives a change of the model the weight of the node's examples. To be done first, where it is wanted; with
     /// equal numbers of examples it does nothing.
     pub fn weigh(&self, change: &mut [T]) {
@@ -170,46 +193,50 @@ impl<T: Scalar> Memory<T> {
     }
 }
 
-impl<T: Scalar> Machine<T> {
+/// Division of a node's numerator into the model and what is mixed beside it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Layout {
+    method: Method,
+    /// Scalars of the numerator.
+    length: usize,
+    /// Parameters of the model, where the driver computes.
+    own_parameters: Option<usize>,
+}
+
+impl Layout {
+    pub(super) fn new<T>(method: Method, length: usize, memory: &Memory<T>) -> Self {
+        let own_parameters = match memory {
+            Memory::Own(memory) => Some(memory.parameters),
+            _ => None,
+        };
+        Self { method, length, own_parameters }
+    }
+
     /// Parameters of the model, d.
     pub(super) fn parameters(&self) -> usize {
-        let all = self.state.x.len();
-        let tracks = self.config.method == Method::Tracking;
-        self.own_parameters().unwrap_or(if tracks { all / 2 } else { all })
+        let all = self.length;
+        let tracks = self.method == Method::Tracking;
+        self.own_parameters.unwrap_or(if tracks { all / 2 } else { all })
     }
 
     /// Scalars to each neighbour, before they are compressed.
     pub(super) fn scalars(&self) -> usize {
-        match self.own_parameters() {
-            Some(_) => self.state.x.len(),
-            None => self.config.method.scalars(self.parameters()),
+        match self.own_parameters {
+            Some(_) => self.length,
+            None => self.method.scalars(self.parameters()),
         }
     }
 
-    /// The training that is to be done; `None` without mass.
-    pub fn train_request(&self) -> Option<TrainRequest<T>> {
-        let model = self.model()?;
-        let (mut shift, mut copy) = (None, None);
-        match (&self.state.memory, self.config.method) {
-            (Memory::Momentum { m, .. }, Method::Momentum { theta }) => {
-                shift = Some(Arc::new(m.iter().map(|m| T::of(theta) * *m).collect()));
-            }
-            (Memory::Gradient(gradient), _) => {
-                let y = &self.state.x[self.parameters()..];
-                shift = Some(Arc::new(y.iter().zip(&**gradient).map(|(y, g)| *y - *g).collect()));
-            }
-            (Memory::Copy(public), _) => copy = Some(public.clone()),
-            _ => {}
-        }
-        let tracks = self.config.method == Method::Tracking;
-        let weight = if self.config.weighted { self.state.membership.weight(self.state.me) } else { 1.0 };
-        Some(TrainRequest { model, shift, copy, tracks, weight })
+    /// Whether what travels beside the model begins anew with each epoch.
+    pub(super) fn begins_anew(&self) -> bool {
+        let beside = |parameters| self.length > parameters;
+        self.method == Method::Tracking || self.own_parameters.is_some_and(beside)
     }
 
     /// Whether training gave what the method needs, and only that.
-    pub(super) fn sound(&self, done: &Done<T>) -> Result<(), String> {
-        let is_own = self.own_parameters().is_some();
-        let length = if is_own { self.state.x.len() } else { self.parameters() };
+    pub(super) fn sound<T: Scalar>(&self, done: &Done<T>) -> Result<(), String> {
+        let is_own = self.own_parameters.is_some();
+        let length = if is_own { self.length } else { self.parameters() };
         let right = |vector: &[T]| vector.len() == length && T::all_finite(vector);
         let kept = done.gradient.as_deref();
         if is_own && !kept.is_none_or(T::all_finite) {
@@ -222,101 +249,88 @@ impl<T: Scalar> Machine<T> {
                 done.change.len()
             ));
         }
-        let compressed = matches!(self.config.method, Method::Compressed { .. });
+        let compressed = matches!(self.method, Method::Compressed { .. });
         if compressed != done.difference.is_some() {
             return Err("a compressed difference is missing, or not expected".into());
         }
         Ok(())
     }
+}
 
-    /// Adds what training gave to the model and to what is kept.
-    pub(super) fn absorb(&mut self, done: Done<T>) {
-        let Some(Done { change, step, gradient, difference }) = self.absorb_own(done) else { return };
-        let d = self.parameters();
-        add(&mut self.state.x.edit()[..d], &change);
-        self.recycle(change.into());
-        match &mut self.state.memory {
-            Memory::Nothing | Memory::Own(_) => {}
-            Memory::Momentum { step: last, .. } => *last = Some(step),
-            Memory::Gradient(before) => {
-                if let Some(gradient) = gradient {
-                    let y = &mut self.state.x.edit()[d..];
-                    add(y, &gradient);
-                    axpy(y, T::of(-1.0), before);
-                    *before = gradient;
-                }
+/// Adds what training gave to the model and to what is kept.
+pub(super) fn absorb<T: Scalar>(
+    state: &mut State<T>,
+    method: Method,
+    graph: &Graph,
+    pool: &mut Pool<T>,
+    done: Done<T>,
+) {
+    if let Memory::Own(memory) = &mut state.memory {
+        memory.absorb(&mut state.x, done);
+        return;
+    }
+    let Done { change, step, gradient, difference } = done;
+    let d = state.layout(method).parameters();
+    add(&mut state.x.edit()[..d], &change);
+    pool.recycle(change.into());
+    match &mut state.memory {
+        Memory::Nothing | Memory::Own(_) => {}
+        Memory::Momentum { step: last, .. } => *last = Some(step),
+        Memory::Gradient(before) => {
+            if let Some(gradient) = gradient {
+                let y = &mut state.x.edit()[d..];
+                add(y, &gradient);
+                axpy(y, T::of(-1.0), before);
+                *before = gradient;
             }
-            Memory::Copy(copy) => {
-                if let Some(difference) = difference {
-                    let first = copy.iter().all(|value| *value == T::default());
-                    add(copy.edit(), &difference);
-                    let all = (!first).then(|| copy.clone());
-                    self.owe(&difference, all.as_ref());
-                }
+        }
+        Memory::Copy(copy) => {
+            if let Some(difference) = difference {
+                let first = copy.iter().all(|value| *value == T::default());
+                add(copy.edit(), &difference);
+                let all = (!first).then(|| copy.clone());
+                owe(&mut state.links, &graph.column(state.round), &difference, all.as_ref());
             }
         }
     }
+}
 
-    /// The round is over, and the model is what the next one begins with.
-    pub(super) fn remember(&mut self) {
-        let Method::Momentum { theta } = self.config.method else { return };
-        let Some(model) = self.model() else { return };
-        if let Memory::Momentum { m, before, step } = &mut self.state.memory {
-            if let Some(step) = step.take().filter(|step| *step > 0.0) {
-                for ((m, before), now) in m.edit().iter_mut().zip(&**before).zip(&*model) {
-                    *m = T::of(theta * m.wide() + (1.0 - theta) * (before.wide() - now.wide()) / step);
-                }
+/// The round is over, and the model is what the next one begins with.
+pub(super) fn remember<T: Scalar>(state: &mut State<T>, method: Method) {
+    let Method::Momentum { theta } = method else { return };
+    let Some(model) = state.model(method) else { return };
+    if let Memory::Momentum { m, before, step } = &mut state.memory {
+        if let Some(step) = step.take().filter(|step| *step > 0.0) {
+            for ((m, before), now) in m.edit().iter_mut().zip(&**before).zip(&*model) {
+                *m = T::of(theta * m.wide() + (1.0 - theta) * (before.wide() - now.wide()) / step);
             }
-            *before = model.into();
         }
+        *before = model.into();
     }
+}
 
-    /// A node that did not begin with the model that all start from: others do not know its public copy, and
-    /// get it whole. To be called before the first event.
-    #[must_use]
-    pub fn from_origin(mut self, origin: &[T]) -> Self {
-        if let Memory::Copy(copy) = &mut self.state.memory {
-            let off = self.state.x.iter().zip(origin).map(|(x, origin)| *x - *origin);
-            *copy = off.collect::<Vec<T>>().into();
-        }
-        self
+/// The membership changed. What the gone had of `y` cannot be had back, so everybody drops `y` and the
+/// gradient that was added to it; what is under way is void by its epoch. Relayed sums are of models
+/// that may be gone, along a tree that is another one.
+pub(super) fn begin_epoch<T: Scalar>(state: &mut State<T>, method: Method) {
+    let layout = state.layout(method);
+    let d = layout.parameters();
+    if layout.begins_anew()
+        && let Memory::Own(memory) = &mut state.memory
+    {
+        memory.restart(state.phase == Phase::Training);
     }
-
-    /// Whether `y` of that epoch still counts: with every change of the membership tracking begins anew.
-    pub(super) fn current(&self, epoch: u64) -> bool {
-        !self.begins_anew() || epoch == self.state.membership.epoch()
+    if let Memory::Gradient(gradient) = &mut state.memory {
+        gradient.edit().fill(T::default());
     }
-
-    /// Empties the second half of what travelled in an earlier epoch.
-    pub(super) fn without_tracked(&self, epoch: u64, mut payload: Vector<T>) -> Vector<T> {
-        if !self.current(epoch) {
-            let d = self.parameters();
-            payload.edit()[d..].fill(T::default());
-        }
-        payload
+    if layout.begins_anew() {
+        state.x.edit()[d..].fill(T::default());
+        let held = state.held.values_mut().flat_map(|round| round.values_mut());
+        held.for_each(|held| held.payload.edit()[d..].fill(T::default()));
+        let again = state.base.is_some().then(|| Payload::from(state.x.clone()));
+        state.base = again;
     }
-
-    /// The membership changed. What the gone had of `y` cannot be had back, so everybody drops `y` and the
-    /// gradient that was added to it; what is under way is void by its epoch. Relayed sums are of models
-    /// that may be gone, along a tree that is another one.
-    pub(super) fn begin_epoch(&mut self) {
-        let d = self.parameters();
-        self.restart_own();
-        if let Memory::Gradient(gradient) = &mut self.state.memory {
-            gradient.edit().fill(T::default());
-        }
-        if self.begins_anew() {
-            self.state.x.edit()[d..].fill(T::default());
-            let held = self.state.held.values_mut().flat_map(|round| round.values_mut());
-            held.for_each(|held| held.payload.edit()[d..].fill(T::default()));
-            let again = self.state.base.is_some().then(|| Payload::from(self.state.x.clone()));
-            self.state.base = again;
-        }
-        if self.config.method == Method::Relay {
-            self.state
-                .links
-                .values_mut()
-                .for_each(|link| (link.got, link.owed) = (Vector::default(), Owed::Untold));
-        }
+    if method == Method::Relay {
+        state.links.values_mut().for_each(|link| (link.got, link.owed) = (Vector::default(), Owed::Untold));
     }
 }

@@ -15,106 +15,63 @@
 //! and the sum of the accounts of the live nodes is the epoch's total, the sum of what they hold and what
 //! is under way between them.
 //!
+//! This file dispatches events and `round` leads through a round. The other modules are the machine's data (the stored
+//! `state`, the `graph` of the epoch, a pool of vectors), or functions and handlers that borrow what they need of it.
+//!
 //! **Durability**: a driver that stores [`Machine::state`] before it carries out the actions of the same
 //! event may resume with it after a crash. One that does not must come back as a new incarnation.
 
 mod behind;
 mod events;
 mod exchange;
+mod graph;
 mod leave;
 mod link;
 mod members;
 mod membership;
 mod message;
 mod method;
+mod mixer;
 mod own;
 mod public;
 mod push;
 mod round;
+mod state;
 mod transfer;
 mod vector;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Errand;
-use crate::{Mass, MixingError, Schedule, kernel::Scalar, report::Mode};
+use crate::{Mass, MixingError, kernel::Scalar, report::Mode};
+use events::Outbox;
 pub use events::{Action, Barrier, Config, Event, MachineError};
-use link::{Link, Owed};
+use exchange::Exchange;
+use graph::Graph;
 pub use membership::{Member, Membership};
 pub use message::{Body, Content, Envelope, Payload, Refusal, Transfer, Verdict};
 use method::Memory;
 pub use method::{Done, Method, TrainRequest};
+use mixer::Mixer;
+use own::OwnMemory;
 pub use own::OwnRequest;
-use serde::{Deserialize, Serialize};
+pub use state::{Phase, State};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
+use transfer::Transfers;
+use vector::Pool;
 pub use vector::Vector;
-
-/// Phase of a node's round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
-    /// The driver trains.
-    Training,
-    /// Own shares are out; waiting for those of others.
-    Waiting {
-        /// Time at which the wait began.
-        since: u64,
-    },
-    /// Settling its links in order to leave.
-    Leaving,
-    /// Left or evicted.
-    Over,
-}
-
-/// All that a node must not forget.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(bound(deserialize = "T: Deserialize<'de>"))]
-pub struct State<T> {
-    me: Member,
-    membership: Membership,
-    round: u64,
-    phase: Phase,
-    x: Vector<T>,
-    w: Mass,
-    account: Mass,
-    links: BTreeMap<u64, Link<T>>,
-    /// Taken from links, not yet mixed: by round, then by peer.
-    held: BTreeMap<u64, BTreeMap<u64, Held<T>>>,
-    /// Rounds and peers from whom something is to come.
-    expected: BTreeSet<(u64, u64)>,
-    /// The model after training, while a synchronous round of symmetric mode is open.
-    base: Option<Payload<T>>,
-    poll_at: u64,
-    memory: Memory<T>,
-}
-
-impl<T> State<T> {
-    fn held(&self) -> impl Iterator<Item = &Held<T>> {
-        self.held.values().flat_map(BTreeMap::values)
-    }
-}
-
-/// Mass and payload that will be added to a node at the end of its round.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Held<T> {
-    mass: Mass,
-    payload: Vector<T>,
-}
 
 /// A peer.
 #[derive(Debug, Clone)]
 pub struct Machine<T> {
     config: Config,
     state: State<T>,
-    schedule: Schedule,
-    live: Vec<Member>,
+    graph: Graph,
+    pool: Pool<T>,
+    outbox: Outbox<T>,
     now: u64,
-    actions: Vec<Action<T>>,
-    /// Memory of vectors that are not needed any more.
-    spare: Vec<Vec<T>>,
-    /// Vectors that the last round sent.
-    in_use: usize,
 }
 
 impl<T: Scalar> Machine<T> {
@@ -152,20 +109,43 @@ impl<T: Scalar> Machine<T> {
     }
 
     /// A node with the state that it stored.
-    pub fn resume(config: Config, state: State<T>) -> Result<Self, MachineError> {
+    pub fn resume(config: Config, mut state: State<T>) -> Result<Self, MachineError> {
         if !state.membership.is_live(state.me) {
             let Member { id, incarnation } = state.me;
             return Err(MachineError::NotAMember { id, incarnation });
         }
         let live = state.membership.live();
-        let schedule = match members::schedule(&config, live.len()) {
-            Err(MachineError::Mixing(MixingError::Size(_))) => members::ring(&config, live.len()),
+        let schedule = match graph::schedule(&config, live.len()) {
+            Err(MachineError::Mixing(MixingError::Size(_))) => graph::ring(&config, live.len()),
             other => other?,
         };
-        let (actions, spare) = (Vec::new(), Vec::new());
-        let mut machine = Self { config, state, schedule, live, now: 0, actions, spare, in_use: 0 };
-        machine.open_links();
-        Ok(machine)
+        members::open_links(&mut state, &live);
+        let graph = Graph { me: state.me, live, schedule };
+        let outbox = Outbox::new(state.me);
+        Ok(Self { config, state, graph, pool: Pool::default(), outbox, now: 0 })
+    }
+
+    /// Mixes so many vectors beside the model for a driver that computes them; `None`: the machine's method does all. To
+    /// be called before the first event, with [`Method::Average`].
+    #[must_use]
+    pub fn with_own(mut self, beside: Option<usize>) -> Self {
+        if let Some(beside) = beside.filter(|_| self.config.method == Method::Average) {
+            let parameters = self.state.x.len();
+            self.state.x.edit().resize((1 + beside) * parameters, T::default());
+            self.state.memory = Memory::Own(OwnMemory::new(parameters));
+        }
+        self
+    }
+
+    /// A node that did not begin with the model that all start from: others do not know its public copy, and
+    /// get it whole. To be called before the first event.
+    #[must_use]
+    pub fn from_origin(mut self, origin: &[T]) -> Self {
+        if let Memory::Copy(copy) = &mut self.state.memory {
+            let off = self.state.x.iter().zip(origin).map(|(x, origin)| *x - *origin);
+            *copy = off.collect::<Vec<T>>().into();
+        }
+        self
     }
 
     /// Takes an event at time `now` (milliseconds, any origin, never going back).
@@ -179,81 +159,113 @@ impl<T: Scalar> Machine<T> {
             Event::Trained { round, done } => self.trained(round, done),
             Event::Received(envelope) => self.received(envelope),
             Event::Membership(membership) => self.merge(&membership),
-            Event::Suspected { id, suspected } => self.suspect(id, suspected),
-            Event::Leave => self.leave(),
+            Event::Suspected { id, suspected } => self.state.suspect(id, suspected, self.now),
+            Event::Leave => leave::begin(&mut self.state, self.now),
             Event::Tick => {}
         }
-        self.repeat();
+        transfer::repeat(&mut self.state, self.config.retry_ms, self.now, &mut self.outbox);
         self.advance();
-        self.depart();
-        self.actions.extend(self.wake_at().map(Action::WakeAt));
+        if leave::is_ready(&self.state) {
+            self.state.mixer(&self.config, &mut self.pool).mix_held(u64::MAX);
+            leave::depart(&mut self.state, &self.config, self.now, &mut self.outbox);
+        }
+        if let Some(at) = self.state.wake_at(self.config.deadline_ms) {
+            self.outbox.push(Action::WakeAt(at));
+        }
         debug_assert!(self.balanced(), "mass was made or lost at {:?}", self.state.me);
-        std::mem::take(&mut self.actions)
+        self.outbox.take()
     }
 
     fn start(&mut self) {
-        self.set_clock();
+        self.state.set_clock(self.now);
         // Whom a former process could not reach, this one may.
         self.state.links.values_mut().for_each(|link| link.suspected = false);
-        self.announce(None);
+        self.outbox.push(members::announcement(&self.state, None));
         if self.state.phase == Phase::Training {
-            self.actions.push(Action::Train { round: self.state.round });
+            self.outbox.push(Action::Train { round: self.state.round });
         }
-    }
-
-    /// Limits stored times to the present: those of a former process may lie far ahead of this one's clock.
-    fn set_clock(&mut self) {
-        let now = self.now;
-        for under_way in self.state.links.values_mut().filter_map(|link| link.under_way.as_mut()) {
-            under_way.retry_at = under_way.retry_at.min(now);
-        }
-        self.state.poll_at = self.state.poll_at.min(now);
-        if let Phase::Waiting { since } = &mut self.state.phase {
-            *since = (*since).min(now);
-        }
-    }
-
-    fn send(&mut self, to: Member, body: Body<T>) {
-        self.actions.push(Action::Send(Envelope { from: self.state.me, to, body }));
     }
 
     fn received(&mut self, Envelope { from, to, body }: Envelope<T>) {
-        let known = self.state.links.get(&from.id).is_some_and(|link| link.peer == from);
+        let known = self.state.link(from).is_some();
         match body {
             Body::Membership(membership) => self.merge(&membership),
             // From or to a life that is over: its mass is the business of those who fence it.
             _ if self.state.membership.is_gone(from) || self.state.membership.is_gone(to) => {
-                self.send(from, Body::Membership(self.state.membership.clone()));
+                self.outbox.send(from, Body::Membership(self.state.membership.clone()));
             }
             _ if to != self.state.me => {}
             // A newcomer of whom this node has not heard yet: it will repeat.
             _ if !known => {}
-            Body::Transfer(transfer) => self.transfer(from, transfer),
-            Body::Verdict { seq, verdict } => self.verdict(from, seq, verdict),
-            Body::Poll => self.polled(from),
-            Body::Progress { round } => self.heard(from, round),
-            Body::Leave => self.peer_leaves(from),
-            Body::Closed => self.link_mut(from.id, |link| link.closed_to_us = true),
+            Body::Transfer(transfer) => self.transfers().receive(from, transfer),
+            Body::Verdict { seq, verdict } => self.transfers().conclude(from, seq, verdict),
+            Body::Poll => {
+                if let Some(round) = self.state.progress(from.id) {
+                    self.outbox.send(from, Body::Progress { round });
+                }
+            }
+            Body::Progress { round } => self.state.heard(from, round),
+            Body::Leave => leave::peer_leaves(&mut self.state, from, &mut self.outbox),
+            Body::Closed => self.state.link_mut(from.id, |link| link.closed_to_us = true),
         }
     }
 
-    fn link_mut(&mut self, id: u64, change: impl FnOnce(&mut Link<T>)) {
-        if let Some(link) = self.state.links.get_mut(&id) {
-            change(link);
+    fn merge(&mut self, membership: &Membership) {
+        let before = self.state.membership.epoch();
+        // That somebody has other examples is no change of who takes part.
+        if !self.state.membership.merge(membership) || self.state.membership.epoch() == before {
+            return;
         }
+        if !self.state.membership.is_live(self.state.me) {
+            self.state.phase = Phase::Over;
+            self.outbox.push(Action::Evicted);
+            return;
+        }
+        members::fence_gone(&mut self.state, &self.config, &mut self.pool);
+        let live = self.state.membership.live();
+        method::begin_epoch(&mut self.state, self.config.method);
+        members::open_links(&mut self.state, &live);
+        let planned = graph::schedule(&self.config, live.len());
+        let fallback = planned.as_ref().err().map(ToString::to_string);
+        let schedule = planned.unwrap_or_else(|_| graph::ring(&self.config, live.len()));
+        self.graph = Graph { me: self.state.me, live, schedule };
+        self.outbox.push(members::announcement(&self.state, fallback));
+        if self.state.layout(self.config.method).begins_anew() {
+            // Takes transfers from peers that knew of this epoch earlier.
+            self.transfers().hear_waiting();
+        }
+    }
+
+    fn transfers(&mut self) -> Transfers<'_, T> {
+        let layout = self.state.layout(self.config.method);
+        let State { membership, round, phase, x, w, links, held, expected, base, .. } = &mut self.state;
+        let mixer = Mixer { config: &self.config, layout, membership, x, w, held, pool: &mut self.pool };
+        let exchange = Exchange { graph: &self.graph, round: *round, phase: *phase, base: base.as_ref() };
+        Transfers { links, expected, mixer, exchange, outbox: &mut self.outbox }
+    }
+
+    /// The training that is to be done; `None` without mass.
+    pub fn train_request(&self) -> Option<TrainRequest<T>> {
+        TrainRequest::of(&self.state, &self.config)
+    }
+
+    /// Vectors from which the driver computes the round, where it does.
+    pub fn own_request(&self) -> Option<OwnRequest<T>> {
+        let Memory::Own(OwnMemory { parameters, kept, .. }) = &self.state.memory else { return None };
+        Some(OwnRequest { mixed: self.state.x.clone(), kept: kept.clone(), parameters: *parameters })
+    }
+
+    /// Number of rounds that the sender of a message turns out to have done without this node. To be asked before the
+    /// message is handled. Always 0 where nobody waits, and for a sender of whom this node has heard nothing yet, as one
+    /// that has just joined.
+    pub fn missed(&self, message: &Envelope<T>) -> u64 {
+        behind::missed(&self.state, &self.graph, self.config.barrier, message)
     }
 
     /// The model `z = x/w`: d parameters. What has arrived for a later mix is not in it. `None` without
     /// mass, that is, when a node that leaves has handed over everything.
     pub fn model(&self) -> Option<Arc<Vec<T>>> {
-        let (w, x) = (self.state.w.value(), &self.state.x);
-        let d = self.parameters();
-        match self.state.w {
-            Mass::ZERO => None,
-            Mass::ONE if d == x.len() => Some(x.shared()),
-            Mass::ONE => Some(Arc::new(x[..d].to_vec())),
-            _ => Some(Arc::new(T::divided(&x[..d], w))),
-        }
+        self.state.model(self.config.method)
     }
 
     /// All that must survive a crash.
@@ -323,8 +335,7 @@ impl<T: Scalar> Machine<T> {
 
     /// The transfer under way to `peer`, as this node knows it.
     pub fn under_way(&self, peer: Member) -> Option<&Transfer<T>> {
-        let link = self.state.links.get(&peer.id).filter(|link| link.peer == peer)?;
-        link.under_way.as_ref().map(|under_way| &under_way.transfer)
+        self.state.link(peer)?.under_way.as_ref().map(|under_way| &under_way.transfer)
     }
 
     /// Number of the last transfer that was settled here on each link, with its sender.
@@ -334,7 +345,13 @@ impl<T: Scalar> Machine<T> {
 
     /// Whether the transfer of that number from `peer` was settled here and not refused.
     pub fn has_taken(&self, peer: Member, seq: u64) -> bool {
-        let link = self.state.links.get(&peer.id).filter(|link| link.peer == peer);
-        link.is_some_and(|link| link.has_taken(seq))
+        self.state.link(peer).is_some_and(|link| link.has_taken(seq))
+    }
+}
+
+impl<T> Machine<T> {
+    /// Memory that was used before and that this machine does not need itself: for what arrives.
+    pub fn spare(&mut self) -> Option<Vec<T>> {
+        self.pool.surplus()
     }
 }

@@ -5,7 +5,7 @@
 //! a peer that is gone had of it cannot be had back. So the driver is told whether the algorithm begins, and what it then
 //! sends beside the model is added to what has already come from others.
 
-use super::{Done, Machine, Method, Phase, Vector, method::Memory};
+use super::{Done, Vector};
 use crate::kernel::{Scalar, add};
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct OwnMemory<T> {
     /// Parameters of the model, d.
-    parameters: usize,
+    pub(super) parameters: usize,
     /// Vectors that the algorithm keeps, one after the other; `None` before its first round, and when it begins anew.
     pub(super) kept: Option<Vector<T>>,
     /// Whether the training under way began before the algorithm had to begin anew.
@@ -41,58 +41,24 @@ impl<T: Scalar> OwnRequest<T> {
     }
 }
 
-impl<T: Scalar> Machine<T> {
-    /// Mixes so many vectors beside the model for a driver that computes them; `None`: the machine's method does all. To
-    /// be called before the first event, with [`Method::Average`].
-    #[must_use]
-    pub fn with_own(mut self, beside: Option<usize>) -> Self {
-        if let Some(beside) = beside.filter(|_| self.config.method == Method::Average) {
-            let parameters = self.state.x.len();
-            self.state.x.edit().resize((1 + beside) * parameters, T::default());
-            self.state.memory = Memory::Own(OwnMemory { parameters, kept: None, is_late: false });
-        }
-        self
+impl<T: Scalar> OwnMemory<T> {
+    /// The memory of an algorithm before its first round.
+    pub(super) fn new(parameters: usize) -> Self {
+        Self { parameters, kept: None, is_late: false }
     }
 
-    /// Vectors from which the driver computes the round, where it does.
-    pub fn own_request(&self) -> Option<OwnRequest<T>> {
-        let Memory::Own(OwnMemory { parameters, kept, .. }) = &self.state.memory else { return None };
-        Some(OwnRequest { mixed: self.state.x.clone(), kept: kept.clone(), parameters: *parameters })
+    /// Takes what the driver has computed into the memory and into `x`.
+    pub(super) fn absorb(&mut self, x: &mut Vector<T>, done: Done<T>) {
+        let known = if self.is_late { self.parameters } else { done.change.len() };
+        self.kept = done.gradient.filter(|_| !self.is_late);
+        self.is_late = false;
+        add(&mut x.edit()[..known], &done.change[..known]);
     }
 
-    /// Parameters of the model, where the driver computes.
-    pub(super) fn own_parameters(&self) -> Option<usize> {
-        match &self.state.memory {
-            Memory::Own(memory) => Some(memory.parameters),
-            _ => None,
-        }
-    }
-
-    /// Whether what travels beside the model begins anew with each epoch.
-    pub(super) fn begins_anew(&self) -> bool {
-        let beside = |parameters| self.state.x.len() > parameters;
-        self.config.method == Method::Tracking || self.own_parameters().is_some_and(beside)
-    }
-
-    /// Takes what the driver has computed; `None`: the method does that.
-    pub(super) fn absorb_own(&mut self, done: Done<T>) -> Option<Done<T>> {
-        let Memory::Own(memory) = &mut self.state.memory else { return Some(done) };
-        let known = if memory.is_late { memory.parameters } else { done.change.len() };
-        memory.kept = done.gradient.filter(|_| !memory.is_late);
-        memory.is_late = false;
-        add(&mut self.state.x.edit()[..known], &done.change[..known]);
-        None
-    }
-
-    /// The membership changed: an algorithm that mixes more than the model begins anew.
-    pub(super) fn restart_own(&mut self) {
-        let under_way = self.state.phase == Phase::Training;
-        if self.begins_anew()
-            && let Memory::Own(memory) = &mut self.state.memory
-        {
-            // A round that began an algorithm is right in any epoch.
-            memory.is_late |= under_way && memory.kept.is_some();
-            memory.kept = None;
-        }
+    /// Lets the algorithm begin anew; `is_training`: a round of it is under way.
+    pub(super) fn restart(&mut self, is_training: bool) {
+        // A round that began an algorithm is right in any epoch.
+        self.is_late |= is_training && self.kept.is_some();
+        self.kept = None;
     }
 }

@@ -20,9 +20,10 @@
 //! may move the sum of the models by `γ (W − W') (x̂_j − x̂_i)`.
 
 use super::exchange::Ends;
-use super::link::{Link, Owed};
+use super::graph::Graph;
+use super::link::{Link, Links, Owed};
 use super::message::{Content, Payload, Transfer};
-use super::{Machine, Method, Vector};
+use super::{Config, Member, Method, State, Vector};
 use crate::kernel::{Scalar, add, axpy};
 use std::collections::BTreeSet;
 
@@ -67,81 +68,85 @@ fn sum<T: Scalar>(a: &[T], b: &[T]) -> Payload<T> {
     a.iter().zip(b).map(|(a, b)| *a + *b).collect::<Vec<T>>().into()
 }
 
-impl<T: Scalar> Machine<T> {
-    /// Notes the difference for every neighbour, and for everybody who was told before. `all`: the whole copy.
-    pub(super) fn owe(&mut self, difference: &Payload<T>, all: Option<&Vector<T>>) {
-        let neighbours: BTreeSet<u64> = self.column().into_iter().map(|(peer, _)| peer.id).collect();
-        for link in self.state.links.values_mut() {
-            if !matches!(link.owed, Owed::Untold) || neighbours.contains(&link.peer.id) {
-                link.owe(difference, all);
+/// Notes the difference for every neighbour, and for everybody who was told before. `all`: the whole copy.
+pub(super) fn owe<T: Scalar>(
+    links: &mut Links<T>,
+    column: &[(Member, f64)],
+    difference: &Payload<T>,
+    all: Option<&Vector<T>>,
+) {
+    let neighbours: BTreeSet<u64> = column.iter().map(|(peer, _)| peer.id).collect();
+    for link in links.values_mut() {
+        if !matches!(link.owed, Owed::Untold) || neighbours.contains(&link.peer.id) {
+            link.owe(difference, all);
+        }
+    }
+}
+
+/// Notes the message of this round for every neighbour.
+pub(super) fn relay<T: Scalar>(state: &mut State<T>, column: &[(Member, f64)]) {
+    let neighbours: Vec<u64> = column.iter().map(|(peer, _)| peer.id).collect();
+    let got = |id: &u64| state.links.get(id).map(|link| &link.got).filter(|got| !got.is_empty());
+    let mut messages = Vec::new();
+    for to in &neighbours {
+        let mut message = state.x.to_vec();
+        message.push(T::of(1.0));
+        neighbours.iter().filter(|other| *other != to).filter_map(got).for_each(|got| add(&mut message, got));
+        messages.push((*to, Payload::from(message)));
+    }
+    for (to, message) in messages {
+        state.link_mut(to, |link| link.owed = Owed::This(message));
+    }
+}
+
+/// An exchange of a round that this node closed without knowing of it, by its deadline: the other end has
+/// stepped by it since, and the sum of the models is kept only if this end does as well.
+/// `missed` is the number of rounds closed since.
+pub(super) fn make_up<T: Scalar>(
+    x: &mut Vector<T>,
+    config: &Config,
+    missed: u64,
+    weight: f64,
+    ends: Ends<'_, T>,
+) {
+    let Method::Compressed { gamma } = config.method else { return };
+    if config.in_step() && missed > 0 {
+        let step = T::of(gamma * weight * missed as f64);
+        axpy(x.edit(), step, ends.theirs);
+        axpy(x.edit(), T::of(-1.0) * step, ends.mine);
+    }
+}
+
+/// Whether a relayed sum says of how many models it is.
+pub(super) fn counted<T: Scalar>(method: Method, payload: &[T]) -> bool {
+    let count = payload.last().map_or(0.0, |count| count.wide());
+    method != Method::Relay || ((1.0..=MOST).contains(&count) && count.trunc() == count)
+}
+
+/// Closes a round: the step towards the neighbours' copies, or the average of what was relayed.
+pub(super) fn gather<T: Scalar>(state: &mut State<T>, method: Method, graph: &Graph) {
+    let column = graph.column(state.round);
+    let near = column.iter().filter_map(|(peer, weight)| Some((state.links.get(&peer.id)?, *weight)));
+    let near = near.filter(|(link, _)| !link.got.is_empty());
+    match method {
+        Method::Compressed { gamma } => {
+            let mut step = vec![T::default(); state.x.len()];
+            near.for_each(|(link, weight)| axpy(&mut step, T::of(weight), &link.got));
+            axpy(state.x.edit(), T::of(gamma), &step);
+        }
+        Method::Relay => {
+            let d = state.x.len();
+            let (mut sum, mut count) = (vec![T::default(); d], 0.0);
+            for (link, _) in near {
+                add(&mut sum, &link.got[..d]);
+                count += link.got[d].wide();
+            }
+            // More than there are: a sum along another tree, for as many rounds as it has hops.
+            let own = (graph.live.len() as f64 - count).max(1.0);
+            for (x, sum) in state.x.edit().iter_mut().zip(&sum) {
+                *x = T::of((own * x.wide() + sum.wide()) / (own + count));
             }
         }
-    }
-
-    /// Notes the message of this round for every neighbour.
-    pub(super) fn relay(&mut self) {
-        let neighbours: Vec<u64> = self.column().into_iter().map(|(peer, _)| peer.id).collect();
-        let got = |id: &u64| self.state.links.get(id).map(|link| &link.got).filter(|got| !got.is_empty());
-        let mut messages = Vec::new();
-        for to in &neighbours {
-            let mut message = self.state.x.to_vec();
-            message.push(T::of(1.0));
-            neighbours
-                .iter()
-                .filter(|other| *other != to)
-                .filter_map(got)
-                .for_each(|got| add(&mut message, got));
-            messages.push((*to, Payload::from(message)));
-        }
-        for (to, message) in messages {
-            self.link_mut(to, |link| link.owed = Owed::This(message));
-        }
-    }
-
-    /// An exchange of a round that this node closed without knowing of it, by its deadline: the other end has
-    /// stepped by it since, and the sum of the models is kept only if this end does as well.
-    pub(super) fn make_up(&mut self, round: u64, weight: f64, ends: Ends<'_, T>) {
-        let missed = self.state.round.saturating_sub(round);
-        let Method::Compressed { gamma } = self.config.method else { return };
-        if self.in_step() && missed > 0 {
-            let step = T::of(gamma * weight * missed as f64);
-            axpy(self.state.x.edit(), step, ends.theirs);
-            axpy(self.state.x.edit(), T::of(-1.0) * step, ends.mine);
-        }
-    }
-
-    /// Whether a relayed sum says of how many models it is.
-    pub(super) fn counted(&self, payload: &[T]) -> bool {
-        let count = payload.last().map_or(0.0, |count| count.wide());
-        self.config.method != Method::Relay || ((1.0..=MOST).contains(&count) && count.trunc() == count)
-    }
-
-    /// Closes a round: the step towards the neighbours' copies, or the average of what was relayed.
-    pub(super) fn gather(&mut self) {
-        let column = self.column();
-        let near =
-            column.iter().filter_map(|(peer, weight)| Some((self.state.links.get(&peer.id)?, *weight)));
-        let near = near.filter(|(link, _)| !link.got.is_empty());
-        match self.config.method {
-            Method::Compressed { gamma } => {
-                let mut step = vec![T::default(); self.state.x.len()];
-                near.for_each(|(link, weight)| axpy(&mut step, T::of(weight), &link.got));
-                axpy(self.state.x.edit(), T::of(gamma), &step);
-            }
-            Method::Relay => {
-                let d = self.state.x.len();
-                let (mut sum, mut count) = (vec![T::default(); d], 0.0);
-                for (link, _) in near {
-                    add(&mut sum, &link.got[..d]);
-                    count += link.got[d].wide();
-                }
-                // More than there are: a sum along another tree, for as many rounds as it has hops.
-                let own = (self.live.len() as f64 - count).max(1.0);
-                for (x, sum) in self.state.x.edit().iter_mut().zip(&sum) {
-                    *x = T::of((own * x.wide() + sum.wide()) / (own + count));
-                }
-            }
-            Method::Average | Method::Momentum { .. } | Method::Tracking => {}
-        }
+        Method::Average | Method::Momentum { .. } | Method::Tracking => {}
     }
 }

@@ -1,7 +1,6 @@
 //! The long vectors of a state. They are shared, so that a copy of a state, a message or the model to train from
 //! costs nothing, and they are changed in place where nobody else holds them.
 
-use super::{Link, Machine, Memory, Owed, State, Verdict};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{ops::Deref, sync::Arc};
 
@@ -58,43 +57,15 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Vector<T> {
     }
 }
 
-impl<T> State<T> {
-    /// Every vector of the state, in an order that follows from the rest of it: a driver may take them out of a
-    /// copy, store them apart, and put them back in the same order.
-    pub fn vectors(&mut self) -> Vec<&mut Vector<T>> {
-        let mut all = vec![&mut self.x];
-        all.extend(self.base.as_mut().map(|base| &mut base.values));
-        match &mut self.memory {
-            Memory::Nothing => {}
-            Memory::Momentum { m, before, .. } => all.extend([m, before]),
-            Memory::Gradient(vector) | Memory::Copy(vector) => all.push(vector),
-            Memory::Own(memory) => all.extend(&mut memory.kept),
-        }
-        all.extend(self.links.values_mut().flat_map(Link::vectors));
-        let held = self.held.values_mut().flat_map(|round| round.values_mut());
-        all.extend(held.map(|held| &mut held.payload));
-        all
-    }
+/// Memory of vectors that are not needed any more.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Pool<T> {
+    spare: Vec<Vec<T>>,
+    /// Number of vectors that the last round sent.
+    pub(super) in_use: usize,
 }
 
-impl<T> Link<T> {
-    fn vectors(&mut self) -> impl Iterator<Item = &mut Vector<T>> {
-        let under_way = self.under_way.as_mut().map(|under_way| &mut under_way.transfer.payload);
-        let answered = match &mut self.verdict {
-            Some(Verdict::Answered(payload)) => Some(payload),
-            _ => None,
-        };
-        let waiting = self.waiting.as_mut().map(|transfer| &mut transfer.payload);
-        let owed = match &mut self.owed {
-            Owed::This(payload) => Some(payload),
-            Owed::Untold | Owed::Settled => None,
-        };
-        let payloads = [under_way, answered, waiting, owed].into_iter().flatten();
-        payloads.map(|payload| &mut payload.values).chain([&mut self.got])
-    }
-}
-
-impl<T> Machine<T> {
+impl<T> Pool<T> {
     /// Memory for a vector: used before, or none yet.
     pub(super) fn fresh(&mut self) -> Vec<T> {
         self.spare.pop().unwrap_or_default()
@@ -109,8 +80,8 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Memory that was used before and that this machine does not need itself: for what arrives.
-    pub fn spare(&mut self) -> Option<Vec<T>> {
+    /// Memory beyond what the next round sends.
+    pub(super) fn surplus(&mut self) -> Option<Vec<T>> {
         if self.spare.len() > self.in_use { self.spare.pop() } else { None }
     }
 }

@@ -1,0 +1,74 @@
+//! The topology laid over the live members: the neighbours of a node in each round, and their weights.
+//!
+//! It follows from the settings and the membership, so it is not stored, and is made anew with each epoch.
+
+use super::{Config, MachineError, Member, Method, Mode};
+use crate::{Params, Schedule, Share, make};
+use std::sync::Arc;
+
+/// The graph of an epoch, as one node sees it.
+#[derive(Debug, Clone)]
+pub(super) struct Graph {
+    pub(super) me: Member,
+    /// Live members, in the order of their positions in the schedule.
+    pub(super) live: Vec<Member>,
+    pub(super) schedule: Schedule,
+}
+
+impl Graph {
+    /// Receivers of a round with their weights.
+    pub(super) fn column(&self, round: u64) -> Vec<(Member, f64)> {
+        let Some(position) = self.position(self.me) else { return Vec::new() };
+        self.others(self.schedule.mixing(round).column(position))
+    }
+
+    /// Senders of a round with their weights.
+    pub(super) fn row(&self, round: u64) -> Vec<(Member, f64)> {
+        let Some(position) = self.position(self.me) else { return Vec::new() };
+        self.others(&self.schedule.mixing(round).row(position))
+    }
+
+    fn others(&self, shares: &[Share]) -> Vec<(Member, f64)> {
+        let with_member = shares.iter().map(|share| (self.live[share.to], share.weight));
+        with_member.filter(|(peer, _)| *peer != self.me).collect()
+    }
+
+    /// Whether the edge to `peer` has that weight in that round as this node sees it.
+    pub(super) fn agrees(&self, peer: u64, round: u64, weight: f64) -> bool {
+        let at = |id| self.live.binary_search_by_key(&id, |member| member.id).ok();
+        let (Some(peer), Some(me)) = (at(peer), at(self.me.id)) else { return false };
+        let mixing = self.schedule.mixing(round);
+        mixing.column(peer).iter().any(|share| share.to == me && share.weight == weight)
+    }
+
+    pub(super) fn position(&self, member: Member) -> Option<usize> {
+        self.live.binary_search(&member).ok()
+    }
+}
+
+/// The schedule over so many nodes.
+pub(super) fn schedule(config: &Config, nodes: usize) -> Result<Schedule, MachineError> {
+    let schedule = Schedule::new(Arc::clone(&config.topology), nodes, config.seed)?;
+    if config.mode == Mode::Push && !matches!(config.method, Method::Average | Method::Tracking) {
+        return Err(MachineError::NotForPush(config.method));
+    }
+    if config.weighted && config.method == Method::Tracking {
+        return Err(MachineError::NotWeighted);
+    }
+    if config.mode == Mode::Symmetric && !schedule.symmetric() {
+        return Err(MachineError::NotSymmetric(config.topology.name()));
+    }
+    Ok(schedule)
+}
+
+/// The graph that replaces a topology without one over so many nodes: a ring, or for relayed sums a path.
+pub(super) fn ring(config: &Config, nodes: usize) -> Schedule {
+    let name = match (config.mode, config.method) {
+        (Mode::Push, _) => "directed-ring",
+        // Relayed sums need a tree.
+        (_, Method::Relay) => "path",
+        _ => "ring",
+    };
+    let ring = make(name, &Params::new()).expect("rings have no keys that could be wrong");
+    Schedule::new(Arc::from(ring), nodes, config.seed).expect("there is a ring over any number of nodes")
+}
