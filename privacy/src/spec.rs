@@ -3,16 +3,17 @@
 //!
 //! [`PrivacySpec::plan`] turns it into numbers for a given run: noise, grid, the events to record.
 
-mod keys;
 mod plan;
-mod shares;
 
 pub use plan::{Plan, PlanError, RunFacts};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Accountant, Adjacency, Budget, ClipNorm, NoiseMultiplier, Positive, Probability, Sampling, Unit,
-    adaptive::QuantileClip, metrics::MetricsSpec, shares::ModulusBits, strategy::Factor,
+    adaptive::QuantileClip,
+    metrics::MetricsSpec,
+    shares::{Law, ModulusBits},
+    strategy::Factor,
 };
 
 /// How a run is private.
@@ -33,6 +34,22 @@ pub enum MechanismKind {
     Skellam,
     /// Clients add shares of discrete Gaussian noise.
     DistributedDiscreteGaussian,
+}
+
+impl MechanismKind {
+    /// Whether whoever holds the data adds the noise, before anything leaves.
+    pub fn is_local(self) -> bool {
+        matches!(self, Self::LocalGaussian | Self::DpSgd)
+    }
+
+    /// The law of the clients' shares, if they add the noise together.
+    pub fn law(self) -> Option<Law> {
+        match self {
+            Self::Skellam => Some(Law::Skellam),
+            Self::DistributedDiscreteGaussian => Some(Law::DiscreteGaussian),
+            _ => None,
+        }
+    }
 }
 
 /// Amount of noise.
@@ -280,6 +297,76 @@ impl From<PrivacySpec> for RawSpec {
 }
 
 impl PrivacySpec {
+    /// Unit of privacy.
+    pub fn unit(&self) -> Unit {
+        self.unit
+    }
+
+    /// Change to the data that must not be noticed.
+    pub fn adjacency(&self) -> Adjacency {
+        self.adjacency
+    }
+
+    /// Mechanism that adds the noise.
+    pub fn mechanism(&self) -> MechanismKind {
+        self.mechanism
+    }
+
+    /// The largest norm of a contribution; where the norm adapts, that of the first round.
+    pub fn clip_norm(&self) -> ClipNorm {
+        self.clip_norm
+    }
+
+    /// Vectors whose norm the clipping norm bounds.
+    pub fn clipping(&self) -> Clipping {
+        self.clipping
+    }
+
+    /// Amount of noise, or the ε that it has to keep to.
+    pub fn noise(&self) -> Noise {
+        self.noise
+    }
+
+    /// δ.
+    pub fn delta(&self) -> f64 {
+        self.delta
+    }
+
+    /// Participants of a round, or of a step of DP-SGD.
+    pub fn sampling(&self) -> Sampling {
+        self.sampling
+    }
+
+    /// The cap on rounds of one unit.
+    pub fn participation(&self) -> Option<Cap> {
+        self.participation
+    }
+
+    /// Rule by which the clipping norm adapts.
+    pub fn adaptive(&self) -> Option<AdaptiveSpec> {
+        self.adaptive
+    }
+
+    /// Metrics that are released beside a round's model.
+    pub fn metrics(&self) -> Option<MetricsSpec> {
+        self.metrics
+    }
+
+    /// Whether nobody sees a model before the last. It never gates a run.
+    pub fn hidden_state(&self) -> bool {
+        self.hidden_state
+    }
+
+    /// The number of noise shares without which a round must not be released.
+    pub fn least_shares(&self) -> Option<std::num::NonZeroU64> {
+        self.least_shares
+    }
+
+    /// log2 of the modulus of the clients' shares.
+    pub fn modulus_bits(&self) -> ModulusBits {
+        self.modulus_bits.unwrap_or_default()
+    }
+
     fn check(&self) -> Result<(), SpecError> {
         self.check_unit()?;
         self.check_strategy()?;
@@ -348,6 +435,38 @@ impl PrivacySpec {
             }
             (Kind::DpFtrl, _) | (_, None) => {}
             (_, Some(_)) => return wrong("strategy", "only `dp_ftrl` correlates its noise"),
+        }
+        Ok(())
+    }
+
+    fn check_shares(&self) -> Result<(), SpecError> {
+        let shares = self.mechanism.law().is_some();
+        if shares != self.least_shares.is_some() {
+            return wrong(
+                "least_shares",
+                "the number of honest noise shares that must arrive; for `skellam` and `distributed_discrete_gaussian`, and only there",
+            );
+        }
+        if !shares {
+            return match self.modulus_bits {
+                Some(_) => wrong("modulus_bits", "only noise shares are added up in a ring: leave it out"),
+                None => Ok(()),
+            };
+        }
+        if !self.clipping.is_flat() {
+            return wrong("clipping", "shares are rotated, which mixes the layers: `clipping = \"flat\"`");
+        }
+        if self.participation.is_some() {
+            return wrong("participation", "a cap is covered for Gaussian noise only");
+        }
+        if self.adjacency == Adjacency::AddRemove {
+            return wrong("adjacency", "who is not there adds no noise either: `zero_out` or `replace_one`");
+        }
+        if self.sampling != Sampling::Everyone {
+            return wrong(
+                "sampling",
+                "a round with too few shares is not released, which would tell of a secret draw: `{ kind = \"everyone\" }`",
+            );
         }
         Ok(())
     }

@@ -113,7 +113,7 @@ fn composition(ledger: &Ledger, group: u32, lost: f64) -> Result<Composition, Re
 
 /// The lines of all parts through a real `t`, fine enough for this oscillation.
 fn verticals(composition: &Composition, t: f64, oscillation: f64) -> Vec<Vertical> {
-    composition.points(t, oscillation).iter().map(|points| points.vertical(t)).collect()
+    composition.points(t, oscillation).iter().map(|points| Vertical::new(points, t)).collect()
 }
 
 /// The integrand without `e^{-sε}` along a vertical line.

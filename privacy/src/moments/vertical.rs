@@ -25,6 +25,33 @@ pub(crate) struct Vertical {
 }
 
 impl Vertical {
+    /// The line through the real exponent `re`.
+    pub(crate) fn new(points: &Points, re: f64) -> Self {
+        let most = points.top(re);
+        let top = if most > 300.0 { most } else { 0.0 };
+        let weight = |(ln_q, loss): (f64, f64)| (ln_q + re * loss - top).exp();
+        let all: f64 = points.iter().map(weight).sum();
+        let kept: Vec<(f64, f64)> = points
+            .iter()
+            .map(|point| (0.5 * point.1, weight(point)))
+            .filter(|(_, weight)| *weight > NEGLIGIBLE * all)
+            .collect();
+        let lanes = |value: &dyn Fn(&(f64, f64)) -> f64| -> Vec<[f64; LANES]> {
+            let block = |block: &[(f64, f64)]| std::array::from_fn(|i| block.get(i).map_or(0.0, value));
+            kept.chunks(LANES).map(block).collect()
+        };
+        let scaled = top != 0.0;
+        let slope = |(ln_q, loss): (f64, f64)| ln_q.exp() * loss.exp_m1();
+        Self {
+            halves: lanes(&|point| point.0),
+            weights: lanes(&|point| point.1),
+            top,
+            real: if scaled { all } else { points.ln_moment(re).exp_m1() },
+            slope: if scaled { 0.0 } else { points.iter().map(slope).sum() },
+            largest: kept.iter().map(|point| point.0.abs()).fold(0.0, f64::max),
+        }
+    }
+
     /// Number of points.
     pub(crate) fn len(&self) -> usize {
         self.halves.len() * LANES
@@ -57,35 +84,6 @@ fn exactly(angles: [f64; LANES]) -> ([f64; LANES], [f64; LANES]) {
     (angles.map(libm::sin), angles.map(libm::cos))
 }
 
-impl Points {
-    /// The line through a real `t`.
-    pub(crate) fn vertical(&self, re: f64) -> Vertical {
-        let most = self.top(re);
-        let top = if most > 300.0 { most } else { 0.0 };
-        let weight = |(ln_q, loss): (f64, f64)| (ln_q + re * loss - top).exp();
-        let all: f64 = self.iter().map(weight).sum();
-        let kept: Vec<(f64, f64)> = self
-            .iter()
-            .map(|point| (0.5 * point.1, weight(point)))
-            .filter(|(_, weight)| *weight > NEGLIGIBLE * all)
-            .collect();
-        let lanes = |value: &dyn Fn(&(f64, f64)) -> f64| -> Vec<[f64; LANES]> {
-            let block = |block: &[(f64, f64)]| std::array::from_fn(|i| block.get(i).map_or(0.0, value));
-            kept.chunks(LANES).map(block).collect()
-        };
-        let scaled = top != 0.0;
-        let slope = |(ln_q, loss): (f64, f64)| ln_q.exp() * loss.exp_m1();
-        Vertical {
-            halves: lanes(&|point| point.0),
-            weights: lanes(&|point| point.1),
-            top,
-            real: if scaled { all } else { self.ln_moment(re).exp_m1() },
-            slope: if scaled { 0.0 } else { self.iter().map(slope).sum() },
-            largest: kept.iter().map(|point| point.0.abs()).fold(0.0, f64::max),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,7 +96,7 @@ mod tests {
         let loss = [loss[0], loss[1], rest.ln()];
         let points = Points { ln_q: vec![(1.0_f64 / 3.0).ln(); 3], loss: loss.to_vec() };
         for re in [-0.5, 3.0, 900.0] {
-            let line = points.vertical(re);
+            let line = Vertical::new(&points, re);
             for im in [0.0, 0.3, 40.0, 3e6] {
                 let top = points.top(re);
                 let term = |i: usize| Complex::new(points.ln_q[i] + re * loss[i] - top, im * loss[i]).exp();
@@ -107,6 +105,6 @@ mod tests {
                 assert!((got.exp() - sum).norm() < 1e-9, "{re} {im}: {got:?} {sum:?}");
             }
         }
-        assert_eq!(points.vertical(1.0).len(), LANES);
+        assert_eq!(Vertical::new(&points, 1.0).len(), LANES);
     }
 }

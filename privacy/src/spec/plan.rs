@@ -12,7 +12,7 @@ use crate::{
         report::{self, Refusal},
     },
     adaptive::{AdaptiveClip, QuantileClip},
-    shares::Shares,
+    shares::{Shares, Wanted},
     strategy::{Factor, MOST_ROUNDS, Participation, Strategy},
 };
 
@@ -220,6 +220,19 @@ impl PrivacySpec {
                 dimensions: facts.parameters,
             },
         })
+    }
+
+    /// Grid, ring and noise of the clients' shares, if they add the noise together.
+    fn shares(&self, noise: NoiseMultiplier, facts: RunFacts) -> Option<Shares> {
+        let wanted = Wanted {
+            law: self.mechanism.law()?,
+            clip_norm: self.clip_norm,
+            parameters: facts.parameters,
+            least: self.least_shares?,
+            most: facts.clients,
+            modulus_bits: self.modulus_bits.unwrap_or_default(),
+        };
+        Some(Shares::plan(wanted, noise))
     }
 
     /// The strategy of a run with a cap; independent noise unless the section says otherwise.
