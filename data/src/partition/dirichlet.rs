@@ -1,7 +1,7 @@
 //! Label skew by a symmetric Dirichlet distribution, in the two forms that results are reported for:
 //! they differ in sizes and in whether examples repeat, so they do not compare.
 
-use super::Job;
+use super::{Job, labels::pools};
 use crate::DataError;
 use crate::random::{Rng, below, dirichlet, uniform};
 
@@ -11,57 +11,63 @@ const SMALLEST: usize = 8;
 /// Draws before giving up; reported settings (100 clients, α = 0.1) need a few dozen.
 const ATTEMPTS: usize = 2_000;
 
-impl Job<'_> {
-    /// Divides without replacement (pFedPT, PFLlib): each class by a draw over clients, of which those that
-    /// already have their equal share get nothing.
-    pub(super) fn dirichlet(&mut self, alpha: f64) -> Result<Vec<Vec<usize>>, DataError> {
-        let pools = self.pools()?;
-        let enough = self.dataset.len() >= SMALLEST * self.clients;
-        self.require(enough, "without replacement every client needs at least 8 examples")?;
-        let counts: Vec<usize> = pools.iter().map(Vec::len).collect();
-        // Only counts are drawn again and again; examples move once.
-        for _ in 0..ATTEMPTS {
-            let Some(table) = draw_counts(&counts, self.clients, alpha, &mut self.rng) else { continue };
-            let mut parts = vec![Vec::new(); self.clients];
-            for (pool, shares) in pools.iter().zip(table) {
-                let mut rest = pool.as_slice();
-                for (part, share) in parts.iter_mut().zip(shares) {
-                    let (taken, tail) = rest.split_at(share);
-                    part.extend_from_slice(taken);
-                    rest = tail;
-                }
+/// Divides without replacement (pFedPT, PFLlib): each class by a draw over clients, of which those that
+/// already have their equal share get nothing.
+pub(super) fn without_replacement(
+    job: &Job<'_>,
+    alpha: f64,
+    rng: &mut Rng,
+) -> Result<Vec<Vec<usize>>, DataError> {
+    let pools = pools(job, rng)?;
+    let enough = job.dataset.len() >= SMALLEST * job.clients;
+    job.require(enough, "without replacement every client needs at least 8 examples")?;
+    let counts: Vec<usize> = pools.iter().map(Vec::len).collect();
+    // Only counts are drawn again and again; examples move once.
+    for _ in 0..ATTEMPTS {
+        let Some(table) = draw_counts(&counts, job.clients, alpha, rng) else { continue };
+        let mut parts = vec![Vec::new(); job.clients];
+        for (pool, shares) in pools.iter().zip(table) {
+            let mut rest = pool.as_slice();
+            for (part, share) in parts.iter_mut().zip(shares) {
+                let (taken, tail) = rest.split_at(share);
+                part.extend_from_slice(taken);
+                rest = tail;
             }
-            return Ok(parts);
         }
-        Err(self.refuse(format!(
-            "in {ATTEMPTS} draws some client always had fewer than {SMALLEST} examples; \
-             use a larger `alpha`, fewer clients, or `replacement = true`"
-        )))
+        return Ok(parts);
     }
+    Err(job.refuse(format!(
+        "in {ATTEMPTS} draws some client always had fewer than {SMALLEST} examples; \
+         use a larger `alpha`, fewer clients, or `replacement = true`"
+    )))
+}
 
-    /// Divides with replacement (FL-Simulator): equal sizes, each client draws classes from its own prior,
-    /// and a class whose examples are used up starts over.
-    pub(super) fn dirichlet_with_replacement(&mut self, alpha: f64) -> Result<Vec<Vec<usize>>, DataError> {
-        let pools = self.pools()?;
-        let size = self.dataset.len() / self.clients;
-        let priors: Vec<Vec<f64>> =
-            (0..self.clients).map(|_| cumulative(&dirichlet(alpha, pools.len(), &mut self.rng))).collect();
-        let mut used = vec![0; pools.len()];
-        let mut parts = vec![Vec::with_capacity(size); self.clients];
-        let mut open: Vec<usize> = (0..self.clients).collect();
-        while !open.is_empty() {
-            let seat = below(&mut self.rng, open.len());
-            let client = open[seat];
-            let point = uniform(&mut self.rng);
-            let class = priors[client].partition_point(|&c| c <= point).min(pools.len() - 1);
-            parts[client].push(pools[class][used[class] % pools[class].len()]);
-            used[class] += 1;
-            if parts[client].len() == size {
-                open.swap_remove(seat);
-            }
+/// Divides with replacement (FL-Simulator): equal sizes, each client draws classes from its own prior,
+/// and a class whose examples are used up starts over.
+pub(super) fn with_replacement(
+    job: &Job<'_>,
+    alpha: f64,
+    rng: &mut Rng,
+) -> Result<Vec<Vec<usize>>, DataError> {
+    let pools = pools(job, rng)?;
+    let size = job.dataset.len() / job.clients;
+    let priors: Vec<Vec<f64>> =
+        (0..job.clients).map(|_| cumulative(&dirichlet(alpha, pools.len(), rng))).collect();
+    let mut used = vec![0; pools.len()];
+    let mut parts = vec![Vec::with_capacity(size); job.clients];
+    let mut open: Vec<usize> = (0..job.clients).collect();
+    while !open.is_empty() {
+        let seat = below(rng, open.len());
+        let client = open[seat];
+        let point = uniform(rng);
+        let class = priors[client].partition_point(|&c| c <= point).min(pools.len() - 1);
+        parts[client].push(pools[class][used[class] % pools[class].len()]);
+        used[class] += 1;
+        if parts[client].len() == size {
+            open.swap_remove(seat);
         }
-        Ok(parts)
     }
+    Ok(parts)
 }
 
 /// Number of examples of each class per client; `None` if a client ends below `SMALLEST`.

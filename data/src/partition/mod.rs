@@ -44,7 +44,7 @@ struct Group {
 /// # Errors
 /// If the division cannot be read, or the data have no names.
 pub fn named_clients(dataset: &Dataset, spec: &PartitionSpec) -> Result<Option<usize>, DataError> {
-    let job = Job { dataset, clients: 1, kind: name(spec), rng: stream("partition", &[]) };
+    let job = Job { dataset, clients: 1, kind: name(spec) };
     let groups = match spec {
         PartitionSpec::Natural {} => job.by_key()?,
         PartitionSpec::File { path } => by_file(&job, path)?,
@@ -80,28 +80,33 @@ pub fn divide(
     clients: usize,
     seed: u64,
 ) -> Result<Division, DataError> {
-    let mut job = Job { dataset, clients, kind: name(spec), rng: stream("partition", &[seed]) };
+    let job = Job { dataset, clients, kind: name(spec) };
+    let rng = &mut stream("partition", &[seed]);
     job.require(clients > 0, "the number of clients must be at least 1")?;
     job.require(dataset.len() >= clients, "every client needs at least one example")?;
     let mut names = Vec::new();
     let mut parts = match spec {
-        PartitionSpec::Iid {} => job.by_size(0.0),
+        PartitionSpec::Iid {} => job.by_size(0.0, rng),
         PartitionSpec::Size { exponent } => {
             let exponent = *exponent;
             job.require(
                 exponent.is_finite() && exponent >= 0.0,
                 "`exponent` must be finite and not negative",
             )?;
-            job.by_size(exponent)
+            job.by_size(exponent, rng)
         }
         PartitionSpec::Dirichlet { alpha, replacement } => {
             let alpha = *alpha;
             // Below 1e-6 the logarithms of the variates lose the digits that tell clients apart.
             job.require((1e-6..=1e6).contains(&alpha), "`alpha` must be between 1e-6 and 1e6")?;
-            if *replacement { job.dirichlet_with_replacement(alpha)? } else { job.dirichlet(alpha)? }
+            if *replacement {
+                dirichlet::with_replacement(&job, alpha, rng)?
+            } else {
+                dirichlet::without_replacement(&job, alpha, rng)?
+            }
         }
-        PartitionSpec::Pathological { classes } => job.pathological(*classes)?,
-        PartitionSpec::Quantity { alpha } => job.by_quantity(*alpha)?,
+        PartitionSpec::Pathological { classes } => labels::pathological(&job, *classes, rng)?,
+        PartitionSpec::Quantity { alpha } => quantity::by_quantity(&job, *alpha, rng)?,
         PartitionSpec::Natural {} => {
             let whole = job.whole_groups(job.by_key()?, "keys")?;
             names = whole.names;
@@ -131,12 +136,11 @@ fn name(spec: &PartitionSpec) -> &'static str {
     }
 }
 
-/// One division in the making.
+/// A division that was asked for: of which data, among how many, and of which kind.
 struct Job<'a> {
     dataset: &'a Dataset,
     clients: usize,
     kind: &'static str,
-    rng: Rng,
 }
 
 impl Job<'_> {
@@ -151,15 +155,15 @@ impl Job<'_> {
 
     /// Shuffled examples, sizes proportional to `(i+1)^-exponent` and at least 1; exponent 0 gives
     /// equal sizes, the first clients one more where it does not come out even.
-    fn by_size(&mut self, exponent: f64) -> Vec<Vec<usize>> {
+    fn by_size(&self, exponent: f64, rng: &mut Rng) -> Vec<Vec<usize>> {
         let weights: Vec<f64> = (1..=self.clients).map(|i| libm::pow(i as f64, -exponent)).collect();
-        self.shuffled(&sizes(&weights, self.dataset.len()))
+        self.shuffled(&sizes(&weights, self.dataset.len()), rng)
     }
 
     /// Shuffled examples in parts of these sizes.
-    fn shuffled(&mut self, sizes: &[usize]) -> Vec<Vec<usize>> {
+    fn shuffled(&self, sizes: &[usize], rng: &mut Rng) -> Vec<Vec<usize>> {
         let mut order: Vec<usize> = (0..self.dataset.len()).collect();
-        shuffle(&mut order, &mut self.rng);
+        shuffle(&mut order, rng);
         let mut rest = order.as_slice();
         let mut parts = Vec::with_capacity(self.clients);
         for &size in sizes {
