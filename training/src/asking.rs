@@ -4,7 +4,10 @@
 //! Directions follow from seed, round, worker and step, so that a worker that was killed asks the same. Waiting ends when
 //! the round does.
 
-use super::{Progress, Report, TrainError, TrainJob, local::Loop, local::training};
+use super::{
+    Progress, Report, TrainError, TrainJob,
+    local::{diverged, training},
+};
 use algorithms::{
     estimate::{Directions, Estimator, key},
     local::LocalSteps,
@@ -79,12 +82,19 @@ fn wait(after: Duration, at: Progress, report: Report<'_>) -> Result<(), TrainEr
     }
 }
 
-impl Loop<'_> {
+/// Steps of one local run by gradients that are estimated from losses.
+pub(super) struct EstimatedSteps<'a> {
+    pub(super) model: &'a Model,
+    pub(super) job: &'a TrainJob,
+    pub(super) worker: u64,
+    pub(super) by: Estimator,
+}
+
+impl EstimatedSteps<'_> {
     /// One step by an estimate of the gradient; gives the mean of the losses that were seen.
-    pub(super) fn estimated_step(
+    pub(super) fn step(
         &self,
         steps: &mut LocalSteps,
-        by: Estimator,
         parts: &[Batch],
         due: u32,
         report: Report<'_>,
@@ -97,7 +107,7 @@ impl Loop<'_> {
         steps.step(|w, grad| {
             let directions = Directions { key, before, frozen: frozen.as_ref() };
             before += 1;
-            let loss = by.gradient(w, directions, grad, |[up, down]| {
+            let loss = self.by.gradient(w, directions, grad, |[up, down]| {
                 let untried = self.model.answers().filter(|answers| answers.is_untried());
                 answered(self.model, at, &mut *report, || {
                     let losses = [self.loss(up, parts)?, self.loss(down, parts)?];
@@ -105,14 +115,14 @@ impl Loop<'_> {
                         answers.repeat(true);
                         let again = self.loss(up, parts);
                         answers.repeat(false);
-                        if let Some(doubt) = doubt(losses, again?, by.reach) {
+                        if let Some(doubt) = doubt(losses, again?, self.by.reach) {
                             tracing::warn!(provider = self.job.spec.provider(), "{doubt}");
                         }
                     }
                     Ok(losses)
                 })
             })?;
-            if loss.is_finite() { Ok(loss) } else { Err(self.diverged("the loss", step + 1)) }
+            if loss.is_finite() { Ok(loss) } else { Err(diverged(self.job, "the loss", step + 1)) }
         })
     }
 
@@ -124,18 +134,18 @@ impl Loop<'_> {
             Ok(sum + share * self.model.training_loss(w, part)?)
         })
     }
+}
 
-    /// Refuses a local run whose questions cannot be paid for.
-    pub(super) fn admit(&self) -> Result<(), TrainError> {
-        let Some(answers) = self.model.answers() else { return Ok(()) };
-        let TrainJob { spec, round, plan, .. } = self.job;
-        let first_loss = if plan.start_loss { self.examples.len() as u64 } else { 0 };
-        let due = spec.queries_due(*round, plan.probe.passes(), first_loss);
-        let repeated = if answers.is_untried() { spec.batch(*round) as u64 } else { 0 };
-        due.map_or(Ok(()), |due| {
-            answers.admit(due.saturating_add(repeated)).map_err(|error| TrainError::Data(error.to_string()))
-        })
-    }
+/// Refuses a local run whose questions cannot be paid for.
+pub(super) fn admit(model: &Model, job: &TrainJob, examples: usize) -> Result<(), TrainError> {
+    let Some(answers) = model.answers() else { return Ok(()) };
+    let TrainJob { spec, round, plan, .. } = job;
+    let first_loss = if plan.start_loss { examples as u64 } else { 0 };
+    let due = spec.queries_due(*round, plan.probe.passes(), first_loss);
+    let repeated = if answers.is_untried() { spec.batch(*round) as u64 } else { 0 };
+    due.map_or(Ok(()), |due| {
+        answers.admit(due.saturating_add(repeated)).map_err(|error| TrainError::Data(error.to_string()))
+    })
 }
 
 /// Why estimates from a provider's answers would be worth little: it gives the loss of one mini-batch at two points that

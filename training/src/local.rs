@@ -6,7 +6,7 @@
 use super::{
     EvaluateJob, LocalResult, Measured, Opened, Progress, Report, Resources, Scores, Train, TrainError,
     TrainJob,
-    asking::answered,
+    asking::{EstimatedSteps, admit, answered},
     details,
     device::TrainerDevice,
     device::scores_on_device,
@@ -298,7 +298,7 @@ pub(super) struct Loop<'a> {
     pub(super) model: &'a Model,
     pub(super) examples: &'a Dataset,
     pub(super) job: &'a TrainJob,
-    pub(super) worker: u64,
+    worker: u64,
 }
 
 impl Loop<'_> {
@@ -321,7 +321,9 @@ impl Loop<'_> {
         if self.model.device().is_some() && has_kernel {
             return self.run_on_device(due, report);
         }
-        self.admit()?;
+        admit(self.model, self.job, self.examples.len())?;
+        let estimated =
+            estimator.map(|by| EstimatedSteps { model: self.model, job: self.job, worker: self.worker, by });
         let mut local_steps = self.walk();
         let mut part = Vec::new();
         let start_loss =
@@ -334,12 +336,12 @@ impl Loop<'_> {
                 let parts = batch.chunks(part_size.max(1));
                 let parts: Vec<Batch> =
                     parts.map(|part| self.examples.batch(part, augment.as_mut())).collect();
-                loss += match estimator {
+                loss += match &estimated {
                     None => local_steps.step(|w, grad| {
                         let loss = self.gradient(w, &parts, grad, &mut part)?;
                         if loss.is_finite() { Ok(loss) } else { Err(self.diverged("the loss", done + 1)) }
                     })?,
-                    Some(by) => self.estimated_step(&mut local_steps, by, &parts, due, report)?,
+                    Some(estimated) => estimated.step(&mut local_steps, &parts, due, report)?,
                 };
                 done += 1;
                 if report(Progress { done: done.into(), due: due.into() }).is_break() {
