@@ -14,7 +14,7 @@ use super::{Tagged, report::Reporter, secure::Masking};
 use crate::{
     Config,
     client_state::{Pending, States},
-    message::{self, Assignment, Evaluation, Wanted},
+    message::{self, Assignment, Evaluation, Opening, Wanted},
     rules::Rules,
     secure::{Secure, admit, admit_evaluation},
     session::{Event, JobId, Work},
@@ -129,16 +129,32 @@ impl Jobs {
             Err(Ended::Declined(reason, detail)) => {
                 let run = run.to_string();
                 let (round, reason) = (*round, reason.into());
-                let decline = v1::Decline { run, round, reason, detail, ..v1::Decline::default() };
-                self.decline(decline, cancel).await;
+                let refusal = v1::Decline { run, round, reason, detail, ..v1::Decline::default() };
+                decline(&mut self.line, refusal, cancel).await;
             }
         }
     }
 
-    async fn decline(&mut self, decline: v1::Decline, cancel: &CancellationToken) {
-        let v1::Decline { run, round, detail, .. } = &decline;
-        tracing::warn!(run, round, reason = decline.reason().label(), detail, "declined");
-        self.tell(Body::Decline(decline), cancel).await;
+    async fn open_or_decline(&mut self, order: &Opening, cancel: &CancellationToken) {
+        let run = &order.run;
+        match self.open(order, cancel).await {
+            Ok(()) => {}
+            Err(Ended::Cancelled) => tracing::info!(%run, "stopped"),
+            Err(Ended::Declined(reason, detail)) => {
+                let run = run.to_string();
+                let refusal = v1::Decline { run, reason: reason.into(), detail, ..v1::Decline::default() };
+                decline(&mut self.line, refusal, cancel).await;
+            }
+        }
+    }
+
+    async fn open(&mut self, order: &Opening, cancel: &CancellationToken) -> Result<(), Ended> {
+        let spec = &order.spec;
+        refuse(admit(spec, self.secure.as_ref()))?;
+        if spec.external().is_none() && spec.privacy.is_none() {
+            return first::describe(&self.descriptions, &mut self.line, order, cancel).await;
+        }
+        first::upload_weights(&mut self.trainer, &mut self.line, &self.worker, order, cancel).await
     }
 
     async fn train(&mut self, order: &Assignment, cancel: &CancellationToken) -> Result<(), Ended> {
@@ -329,7 +345,7 @@ impl Jobs {
         };
         let Scores { predictions, correct, .. } = scores.shared.scores;
         tracing::info!(%run, round, predictions, correct, "evaluated");
-        self.tell(Body::Evaluation(message::report(run, *round, scores)), cancel).await;
+        tell(&mut self.line, Body::Evaluation(message::report(run, *round, scores)), cancel).await;
     }
 
     async fn evaluate(&mut self, order: &Evaluation, cancel: &CancellationToken) -> Result<Judged, Ended> {
@@ -357,16 +373,22 @@ impl Jobs {
         check_length(buffers, length).map_err(|detail| Ended::Declined(DeclineReason::Spec, detail))?;
         self.vector(&order.run, order.round, buffers, cancel).await.map(Some)
     }
+}
 
-    /// Says something that must be heard: waits for a session.
-    async fn tell(&mut self, body: Body, cancel: &CancellationToken) {
-        let telling = async {
-            if let Ok(live) = self.line.live().await {
-                let _ = live.out.send(WorkerMessage { body: Some(body) }).await;
-            }
-        };
-        let _ = unless(cancel, telling).await;
-    }
+async fn decline(line: &mut Line, decline: v1::Decline, cancel: &CancellationToken) {
+    let v1::Decline { run, round, detail, .. } = &decline;
+    tracing::warn!(run, round, reason = decline.reason().label(), detail, "declined");
+    tell(line, Body::Decline(decline), cancel).await;
+}
+
+/// Says something that must be heard: waits for a session.
+async fn tell(line: &mut Line, body: Body, cancel: &CancellationToken) {
+    let telling = async {
+        if let Ok(live) = line.live().await {
+            let _ = live.out.send(WorkerMessage { body: Some(body) }).await;
+        }
+    };
+    let _ = unless(cancel, telling).await;
 }
 
 async fn unless<T>(cancel: &CancellationToken, work: impl Future<Output = T>) -> Result<T, Ended> {

@@ -1,15 +1,15 @@
 //! The model that a run begins with, where the coordinator knows only its name: made by the trainer, described in the
 //! header of an upload, and sent as its payload.
 
-use super::{Ended, Jobs, Reporter, refuse, unless};
+use super::{BlockingTrainer, Descriptions, Ended, Reporter, tell, unless};
 use crate::{
     message::Opening,
-    secure::admit,
-    transfer::{Offer, Verdict, upload},
+    transfer::{Line, Offer, Verdict, upload},
 };
 use proto::{
     limits::MESSAGE_BYTES,
     model::{FirstModel, ModelParts, Tensors},
+    names::WorkerName,
     v1::{self, DeclineReason, Phase, worker_message::Body},
 };
 use std::sync::Arc;
@@ -17,62 +17,49 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use training::Opened;
 
-impl Jobs {
-    pub(super) async fn open_or_decline(&mut self, order: &Opening, cancel: &CancellationToken) {
-        let run = &order.run;
-        match self.open(order, cancel).await {
-            Ok(()) => {}
-            Err(Ended::Cancelled) => tracing::info!(%run, "stopped"),
-            Err(Ended::Declined(reason, detail)) => {
-                let run = run.to_string();
-                self.decline(
-                    v1::Decline { run, reason: reason.into(), detail, ..v1::Decline::default() },
-                    cancel,
-                )
-                .await;
-            }
-        }
+/// Lets the trainer make the first weights, and uploads them.
+pub(super) async fn upload_weights(
+    trainer: &mut BlockingTrainer,
+    line: &mut Line,
+    worker: &WorkerName,
+    order: &Opening,
+    cancel: &CancellationToken,
+) -> Result<(), Ended> {
+    let Opening { run, spec } = order;
+    tracing::info!(%run, "asked for the first weights");
+    let (mut header, vectors) = first_model(trainer.open(Arc::clone(spec)).await?).offer();
+    (header.run, header.worker) = (run.to_string(), worker.to_string());
+    let bytes = vectors.values().map(|vector| vector.len() as u64 * 4).sum();
+    let mut reporter = Reporter::new(line, run, 0, Phase::Uploading);
+    let mut report = |done| reporter.report(done, bytes);
+    let offer = Offer { header, vectors };
+    let verdict = unless(cancel, upload(line, &offer, &mut report)).await??;
+    if let Verdict::Rejected { detail, .. } = verdict {
+        tracing::warn!(%run, detail, "the first weights are refused");
+    } else {
+        tracing::info!(%run, bytes, "the run begins with this worker's weights");
     }
-
-    async fn open(&mut self, order: &Opening, cancel: &CancellationToken) -> Result<(), Ended> {
-        let Opening { run, spec } = order;
-        refuse(admit(spec, self.secure.as_ref()))?;
-        if spec.external().is_none() && spec.privacy.is_none() {
-            return self.describe(order, cancel).await;
-        }
-        tracing::info!(%run, "asked for the first weights");
-        let (mut header, vectors) = first_model(self.trainer.open(Arc::clone(spec)).await?).offer();
-        (header.run, header.worker) = (run.to_string(), self.worker.to_string());
-        let bytes = vectors.values().map(|vector| vector.len() as u64 * 4).sum();
-        let mut reporter = Reporter::new(&self.line, run, 0, Phase::Uploading);
-        let mut report = |done| reporter.report(done, bytes);
-        let offer = Offer { header, vectors };
-        let verdict = unless(cancel, upload(&mut self.line, &offer, &mut report)).await??;
-        if let Verdict::Rejected { detail, .. } = verdict {
-            tracing::warn!(%run, detail, "the first weights are refused");
-        } else {
-            tracing::info!(%run, bytes, "the run begins with this worker's weights");
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
-impl Jobs {
-    /// Tells what this worker's data look like.
-    async fn describe(&mut self, order: &Opening, cancel: &CancellationToken) -> Result<(), Ended> {
-        let (descriptions, spec) = (self.descriptions.clone(), Arc::clone(&order.spec));
-        let telling = spawn_blocking(move || descriptions.tell(&spec.data_to_read()));
-        let sites = unless(cancel, telling).await?.map_err(|_| Ended::Cancelled)??;
-        if sites.len() > MESSAGE_BYTES / 2 {
-            let detail =
-                format!("what is to be told of {} is {} bytes long", order.spec.data.name, sites.len());
-            return Err(Ended::Declined(DeclineReason::Data, detail));
-        }
-        tracing::info!(run = %order.run, bytes = sites.len(), "told names, kinds and sums of the data");
-        let told = v1::DataDescription { run: order.run.to_string(), sites };
-        self.tell(Body::Description(told), cancel).await;
-        Ok(())
+/// Tells what this worker's data look like.
+pub(super) async fn describe(
+    descriptions: &Descriptions,
+    line: &mut Line,
+    order: &Opening,
+    cancel: &CancellationToken,
+) -> Result<(), Ended> {
+    let (descriptions, spec) = (descriptions.clone(), Arc::clone(&order.spec));
+    let telling = spawn_blocking(move || descriptions.tell(&spec.data_to_read()));
+    let sites = unless(cancel, telling).await?.map_err(|_| Ended::Cancelled)??;
+    if sites.len() > MESSAGE_BYTES / 2 {
+        let detail = format!("what is to be told of {} is {} bytes long", order.spec.data.name, sites.len());
+        return Err(Ended::Declined(DeclineReason::Data, detail));
     }
+    tracing::info!(run = %order.run, bytes = sites.len(), "told names, kinds and sums of the data");
+    let told = v1::DataDescription { run: order.run.to_string(), sites };
+    tell(line, Body::Description(told), cancel).await;
+    Ok(())
 }
 
 fn first_model(opened: Opened) -> FirstModel {
