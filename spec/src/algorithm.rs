@@ -53,22 +53,20 @@ impl AlgorithmSpec {
     }
 }
 
-impl RunSpec {
-    /// Refuses what a rule that somebody has written for this run does not go with.
-    pub(super) fn check_own_rule(&self) -> Result<(), SpecError> {
-        let Some(program) = self.algorithm.program() else { return Ok(()) };
-        let name = &program.name;
-        require(!program.is_beside() || self.asynchronous.is_none(), "async", || {
-            format!("not with `{name}`: a process computes its server step, once a round")
-        })?;
-        let shown = program.shown().next().filter(|_| self.external().is_none());
-        require(shown.is_none(), "model.kind", || {
-            format!(
-                "`{name}` shows weights to the model's loss, and those of built-in models look at none; expected \
-                 \"external\""
-            )
-        })
-    }
+/// Refuses what a rule that somebody has written for this run does not go with.
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let Some(program) = spec.algorithm.program() else { return Ok(()) };
+    let name = &program.name;
+    require(!program.is_beside() || spec.asynchronous.is_none(), "async", || {
+        format!("not with `{name}`: a process computes its server step, once a round")
+    })?;
+    let shown = program.shown().next().filter(|_| spec.external().is_none());
+    require(shown.is_none(), "model.kind", || {
+        format!(
+            "`{name}` shows weights to the model's loss, and those of built-in models look at none; expected \
+             \"external\""
+        )
+    })
 }
 
 impl Default for AlgorithmSpec {

@@ -110,98 +110,91 @@ impl AsyncSpec {
     }
 }
 
-impl RunSpec {
-    pub(super) fn check_async(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let Some(section) = &self.asynchronous else { return Ok(()) };
-        section.check()?;
-        let cohort = &self.cohort;
-        for (key, given) in [
-            ("fraction", cohort.fraction.is_some()),
-            ("size", cohort.size.is_some()),
-            ("sampler", cohort.sampler.is_some()),
-            ("population", cohort.population.is_some()),
-        ] {
-            require(!given, &format!("cohort.{key}"), || {
-                "an asynchronous run draws no cohorts: `async.concurrency` says how many train at the same time"
-                    .into()
-            })?;
-        }
-        require(cohort.min_updates <= section.buffer_size(), "cohort.min_updates", || {
-            format!("more than the buffer's {}: no version could ever be committed", section.buffer_size())
-        })?;
-        require(self.privacy.is_none(), "async", || {
-            "not with `[privacy]`: what was proved holds for rounds whose members are drawn independently of \
-             how fast they are, and whose sum is released once; remove one of the two sections"
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let Some(section) = &spec.asynchronous else { return Ok(()) };
+    section.check()?;
+    let cohort = &spec.cohort;
+    for (key, given) in [
+        ("fraction", cohort.fraction.is_some()),
+        ("size", cohort.size.is_some()),
+        ("sampler", cohort.sampler.is_some()),
+        ("population", cohort.population.is_some()),
+    ] {
+        require(!given, &format!("cohort.{key}"), || {
+            "an asynchronous run draws no cohorts: `async.concurrency` says how many train at the same time"
                 .into()
         })?;
-        require(!self.evaluation.federated, "evaluation.federated", || {
-            "the workers of an asynchronous run never rest together; evaluate on the coordinator's held-out set"
-                .into()
-        })?;
-        let conspire = matches!(
-            self.attack,
-            Some(AttackSpec {
-                kind: AttackKind::Forge(Attack::Alie { .. } | Attack::InnerProduct { .. }),
-                ..
-            })
+    }
+    require(cohort.min_updates <= section.buffer_size(), "cohort.min_updates", || {
+        format!("more than the buffer's {}: no version could ever be committed", section.buffer_size())
+    })?;
+    require(spec.privacy.is_none(), "async", || {
+        "not with `[privacy]`: what was proved holds for rounds whose members are drawn independently of \
+         how fast they are, and whose sum is released once; remove one of the two sections"
+            .into()
+    })?;
+    require(!spec.evaluation.federated, "evaluation.federated", || {
+        "the workers of an asynchronous run never rest together; evaluate on the coordinator's held-out set"
+            .into()
+    })?;
+    let conspire = matches!(
+        spec.attack,
+        Some(AttackSpec { kind: AttackKind::Forge(Attack::Alie { .. } | Attack::InnerProduct { .. }), .. })
+    );
+    require(!conspire, "attack", || {
+        "those that conspire know every honest update of a round, and an asynchronous run has none".into()
+    })?;
+    check_rule(spec, algorithm)?;
+    check_combiner(spec)
+}
+
+fn check_rule(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let refuse =
+        |why: &str| Err(SpecError::new("async", format!("not with `{}`: {why}", spec.algorithm.kind)));
+    if algorithm.needs_everyone() {
+        return refuse("it needs every worker in every round");
+    }
+    if algorithm.has_client_state() {
+        return refuse(
+            "its workers keep state that belongs to the round of their update, and the server's mean of it \
+             would be of many rounds",
         );
-        require(!conspire, "attack", || {
-            "those that conspire know every honest update of a round, and an asynchronous run has none".into()
-        })?;
-        self.check_async_rule(algorithm)?;
-        self.check_async_combiner()
     }
+    if spec.has_personal_models(algorithm) {
+        return refuse("personal parts are state of a round; leave `[personal]` out");
+    }
+    if spec.has_client_state(algorithm) {
+        return refuse("error feedback of the compression is state of a round; set `feedback = false`");
+    }
+    if !algorithm.down().is_empty() || !algorithm.recalled().is_empty() {
+        return refuse("what workers receive beside the model belongs to the round before");
+    }
+    if algorithm.upload(2) != [("delta", 2)] {
+        return refuse("its updates are more than a change of the model, which staleness can weigh");
+    }
+    let mixes = matches!(spec.asynchronous, Some(AsyncSpec::FedAsync { .. }));
+    if mixes && !algorithm.server_vectors().is_empty() {
+        return refuse("`fedasync` mixes models and has no use for a server's optimiser; use `fedbuff`");
+    }
+    let folds = algorithm.folds();
+    if mixes && !matches!(folds.as_slice(), [mean] if mean.scale == fold::Scale::One) {
+        return refuse("`fedasync` mixes models, and its server asks for means over steps; use `fedbuff`");
+    }
+    Ok(())
+}
 
-    fn check_async_rule(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let refuse =
-            |why: &str| Err(SpecError::new("async", format!("not with `{}`: {why}", self.algorithm.kind)));
-        if algorithm.needs_everyone() {
-            return refuse("it needs every worker in every round");
-        }
-        if algorithm.has_client_state() {
-            return refuse(
-                "its workers keep state that belongs to the round of their update, and the server's mean of it \
-                 would be of many rounds",
-            );
-        }
-        if self.has_personal_models(algorithm) {
-            return refuse("personal parts are state of a round; leave `[personal]` out");
-        }
-        if self.has_client_state(algorithm) {
-            return refuse("error feedback of the compression is state of a round; set `feedback = false`");
-        }
-        if !algorithm.down().is_empty() || !algorithm.recalled().is_empty() {
-            return refuse("what workers receive beside the model belongs to the round before");
-        }
-        if algorithm.upload(2) != [("delta", 2)] {
-            return refuse("its updates are more than a change of the model, which staleness can weigh");
-        }
-        let mixes = matches!(self.asynchronous, Some(AsyncSpec::FedAsync { .. }));
-        if mixes && !algorithm.server_vectors().is_empty() {
-            return refuse("`fedasync` mixes models and has no use for a server's optimiser; use `fedbuff`");
-        }
-        let folds = algorithm.folds();
-        if mixes && !matches!(folds.as_slice(), [mean] if mean.scale == fold::Scale::One) {
-            return refuse(
-                "`fedasync` mixes models, and its server asks for means over steps; use `fedbuff`",
-            );
-        }
-        Ok(())
+fn check_combiner(spec: &RunSpec) -> Result<(), SpecError> {
+    let Some(combiner) = spec.combiner else { return Ok(()) };
+    let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `[async]`: {why}")));
+    if combiner.needs() != Needs::Each {
+        return refuse(
+            "it compares updates of one round, and those of a buffer were trained on different models",
+        );
     }
-
-    fn check_async_combiner(&self) -> Result<(), SpecError> {
-        let Some(combiner) = self.combiner else { return Ok(()) };
-        let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `[async]`: {why}")));
-        if combiner.needs() != Needs::Each {
-            return refuse(
-                "it compares updates of one round, and those of a buffer were trained on different models",
-            );
-        }
-        if matches!(self.asynchronous, Some(AsyncSpec::FedAsync { .. })) {
-            return refuse("`fedasync` mixes one model at a time; there is nothing to combine");
-        }
-        Ok(())
+    if matches!(spec.asynchronous, Some(AsyncSpec::FedAsync { .. })) {
+        return refuse("`fedasync` mixes one model at a time; there is nothing to combine");
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,98 +2,54 @@
 //!
 //! They are known once somebody has opened the model, and are then part of the specification.
 
-use super::{ExternalModel, RunSpec, SpecError, check::require};
-use algorithms::{
-    Algorithm, Vectors,
-    buffered::{BUFFERS, Buffered},
-    combine::Combiner,
-    fresh_server,
-    personal::Own,
-};
-use std::sync::Arc;
+use super::{RunSpec, SpecError, check::require};
+use algorithms::{Algorithm, combine::Combiner, personal::Own};
 
 /// Advice for runs that cannot share buffers.
 const WAY_OUT: &str = "use GroupNorm, or keep them with their workers by `[personal] tensors`";
 
-impl RunSpec {
-    /// The algorithm that the run is done by: that of `[algorithm]`, with the model's buffers beside it unless each
-    /// worker keeps its own.
-    ///
-    /// # Errors
-    /// If a key of the algorithm is wrong, or `[personal]` names no tensor of the model.
-    pub fn make_algorithm(&self) -> Result<Box<dyn Algorithm>, SpecError> {
-        let algorithm = self.algorithm.make()?;
-        if !self.shares_buffers()? {
-            return Ok(algorithm);
-        }
-        Ok(Box::new(Buffered::new(algorithm, self.buffers().map(|(_, scalars)| scalars).collect())))
-    }
+/// Name and length of each buffer.
+pub(super) fn lengths(spec: &RunSpec) -> impl Iterator<Item = (String, usize)> {
+    let buffers = spec.external().map(|model| model.buffers.as_slice()).unwrap_or_default();
+    buffers.iter().map(|(name, shape)| (name.clone(), shape.iter().product()))
+}
 
-    /// The server's vectors before the first round. Buffers are among them even if each worker keeps its own: a file
-    /// of the model is not whole without.
-    ///
-    /// # Errors
-    /// If there are more or fewer buffers than the model has.
-    pub fn first_vectors(
-        &self,
-        algorithm: &dyn Algorithm,
-        weights: Vec<f32>,
-        buffers: Vec<f32>,
-    ) -> Result<Vectors, SpecError> {
-        let expected = self.external().map_or(0, ExternalModel::buffer_scalars);
-        require(buffers.len() == expected, "model", || {
-            format!("{} scalars of buffers, expected {expected}", buffers.len())
-        })?;
-        let mut server = fresh_server(algorithm, Arc::new(weights));
-        if !buffers.is_empty() {
-            server.insert(BUFFERS.to_owned(), Arc::new(buffers));
-        }
-        Ok(server)
-    }
+/// Whether there are buffers that workers share.
+pub(super) fn are_shared(spec: &RunSpec) -> Result<bool, SpecError> {
+    let Some(model) = spec.external().filter(|model| !model.buffers.is_empty()) else {
+        return Ok(false);
+    };
+    Ok(!spec.own(&model.tensors)?.as_ref().is_some_and(Own::has_all_buffers))
+}
 
-    /// Name and length of each buffer.
-    pub(super) fn buffers(&self) -> impl Iterator<Item = (String, usize)> {
-        let buffers = self.external().map(|model| model.buffers.as_slice()).unwrap_or_default();
-        buffers.iter().map(|(name, shape)| (name.clone(), shape.iter().product()))
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let Some((first, _)) = lengths(spec).next() else { return Ok(()) };
+    if !are_shared(spec)? {
+        return Ok(());
     }
-
-    /// Whether there are buffers that workers share.
-    fn shares_buffers(&self) -> Result<bool, SpecError> {
-        let Some(model) = self.external().filter(|model| !model.buffers.is_empty()) else {
-            return Ok(false);
-        };
-        Ok(!self.own(&model.tensors)?.as_ref().is_some_and(Own::has_all_buffers))
-    }
-
-    pub(super) fn check_buffers(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let Some((first, _)) = self.buffers().next() else { return Ok(()) };
-        if !self.shares_buffers()? {
-            return Ok(());
-        }
-        let named = format!("the model has buffers (`{first}`)");
-        require(self.privacy.is_none(), "privacy", || {
-            format!("{named}, which are neither clipped nor given noise; {WAY_OUT}")
-        })?;
-        let plain = matches!(self.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
-        require(plain, "combiner", || {
-            format!("{named}, whose mean is not defended against workers that lie; {WAY_OUT}")
-        })?;
-        require(self.asynchronous.is_none(), "async", || {
-            format!("{named}, which belong to the round in which they were sent; use GroupNorm")
-        })?;
-        require(algorithm.effort().is_none(), "algorithm.kind", || {
-            let kind = &self.algorithm.kind;
-            format!(
-                "{named}, and `{kind}` trains a second model for each worker, which would need its own; use GroupNorm"
-            )
-        })
-    }
+    let named = format!("the model has buffers (`{first}`)");
+    require(spec.privacy.is_none(), "privacy", || {
+        format!("{named}, which are neither clipped nor given noise; {WAY_OUT}")
+    })?;
+    let plain = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
+    require(plain, "combiner", || {
+        format!("{named}, whose mean is not defended against workers that lie; {WAY_OUT}")
+    })?;
+    require(spec.asynchronous.is_none(), "async", || {
+        format!("{named}, which belong to the round in which they were sent; use GroupNorm")
+    })?;
+    require(algorithm.effort().is_none(), "algorithm.kind", || {
+        let kind = &spec.algorithm.kind;
+        format!(
+            "{named}, and `{kind}` trains a second model for each worker, which would need its own; use GroupNorm"
+        )
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use algorithms::MODEL;
+    use algorithms::{MODEL, buffered::BUFFERS};
 
     const MODEL_OF_OWN: &str = "name='b'\nrounds=2\n[model]\nkind='external'\nname='cnn'\n\
         tensors=[['bn.weight',[2]],['fc.weight',[2,3]]]\nbuffers=[['bn.running_mean',[2]],['bn.running_var',[2]]]\n";

@@ -1,7 +1,11 @@
 //! Reading a run file, and everything that can be wrong with one: found before the run is accepted,
 //! because a run that fails in its third hour over a typing error was accepted by mistake.
 
-use super::{Mode, ModelSpec, PartitionSpec, RunSpec};
+use super::{
+    Mixing, Mode, ModelSpec, PartitionSpec, RunSpec, algorithm, asynchronous, buffers, combiner, compression,
+    estimate, external, history, local, optimizer, personal, predicts, private, private_peers, secure,
+    selection, simulated, stragglers, topology,
+};
 use crate::{limits, names::RunId, nearest, schema::Schema};
 use algorithms::{cohort::draw::Sampler, fold};
 
@@ -34,7 +38,7 @@ impl RunSpec {
         })?;
         let mut spec: Self = toml::from_str(text)
             .map_err(|error| SpecError::new("run file", nearest::explain(&error.to_string())))?;
-        spec.name_data()?;
+        external::name_data(&mut spec)?;
         spec.check()?;
         Ok(spec)
     }
@@ -43,7 +47,7 @@ impl RunSpec {
     pub fn from_json(text: &str) -> Result<Self, SpecError> {
         let mut spec: Self = serde_json::from_str(text)
             .map_err(|e| SpecError::new("specification", nearest::explain(&e.to_string())))?;
-        spec.name_data()?;
+        external::name_data(&mut spec)?;
         spec.check()?;
         Ok(spec)
     }
@@ -58,7 +62,7 @@ impl RunSpec {
             "a coordinator does not know its workers' labels: `diverse` is for `starling simulate FILE`"
                 .into()
         })?;
-        self.refuse_simulated()?;
+        simulated::refuse(&self)?;
         require(self.attack.is_none(), "attack", || {
             "liars are for simulations: `starling simulate FILE`; remove the section to train for real".into()
         })?;
@@ -93,9 +97,9 @@ impl RunSpec {
         require((1..=10_000_000).contains(&self.rounds), "rounds", || {
             format!("{} is out of range, expected 1 to 10,000,000", self.rounds)
         })?;
-        self.check_history()?;
-        self.check_simulated()?;
-        self.check_secure_peers()?;
+        history::check(self)?;
+        simulated::check(self)?;
+        secure::check_peers(self)?;
         if self.mode == Mode::Decentralised {
             require(self.personal.is_none(), "personal", || {
                 "peers mix whole models; the section belongs to federated runs".into()
@@ -117,12 +121,12 @@ impl RunSpec {
             require(self.asynchronous.is_none(), "async", || {
                 "peers wait as `topology.barrier` says; the section belongs to federated runs".into()
             })?;
-            self.check_selection()?;
+            selection::check_best(self)?;
             self.mixing()?;
-            self.check_private_peers()?;
-            self.check_model()?;
-            self.check_data()?;
-            return self.check_local();
+            private_peers::check(self)?;
+            check_model(self)?;
+            check_data(self)?;
+            return local::check(self);
         }
         let algorithm = self.algorithm.make()?;
         let partial =
@@ -131,21 +135,21 @@ impl RunSpec {
             let kind = &self.algorithm.kind;
             format!("`{kind}` needs every worker in every round; leave `fraction` and `size` out")
         })?;
-        self.check_model()?;
-        self.check_data()?;
-        self.check_local()?;
-        self.check_optimizer(algorithm.as_ref())?;
-        self.check_cohort()?;
-        self.check_async(algorithm.as_ref())?;
-        self.check_own_rule()?;
-        self.check_stragglers()?;
-        self.check_privacy(algorithm.as_ref())?;
-        self.check_personal(algorithm.as_ref())?;
-        self.check_compression()?;
-        self.check_combiner(algorithm.as_ref())?;
-        self.check_buffers(algorithm.as_ref())?;
-        self.check_evaluation()?;
-        self.check_secure(algorithm.as_ref())?;
+        check_model(self)?;
+        check_data(self)?;
+        local::check(self)?;
+        optimizer::check(self, algorithm.as_ref())?;
+        check_cohort(self)?;
+        asynchronous::check(self, algorithm.as_ref())?;
+        algorithm::check(self)?;
+        stragglers::check(self)?;
+        private::check(self, algorithm.as_ref())?;
+        personal::check(self, algorithm.as_ref())?;
+        compression::check(self)?;
+        combiner::check(self, algorithm.as_ref())?;
+        buffers::check(self, algorithm.as_ref())?;
+        selection::check(self)?;
+        secure::check(self, algorithm.as_ref())?;
         if let Some(averages) = &self.average {
             averages.validate(self.rounds).map_err(|error| SpecError::new("average", error.to_string()))?;
         }
@@ -154,138 +158,149 @@ impl RunSpec {
         })
     }
 
-    fn check_model(&self) -> Result<(), SpecError> {
-        let wide = |width: usize| (1..=65_536).contains(&width);
-        let range = || "expected 1 to 65,536".to_owned();
-        match &self.model {
-            ModelSpec::Mlp { hidden } => {
-                require(hidden.len() <= 64 && hidden.iter().all(|&h| wide(h)), "model.hidden", range)
-            }
-            ModelSpec::CharLstm { embedding, hidden, layers } => {
-                require(wide(*embedding) && wide(*hidden), "model.hidden", range)?;
-                require((1..=16).contains(layers), "model.layers", || "expected 1 to 16".into())
-            }
-            ModelSpec::CharGpt { width, heads, layers } => {
-                require(wide(*width), "model.width", range)?;
-                require(*heads >= 1 && width % heads == 0, "model.heads", || {
-                    format!("{heads} heads do not divide a width of {width}")
-                })?;
-                require((1..=128).contains(layers), "model.layers", || "expected 1 to 128".into())
-            }
-            ModelSpec::Flat { parameters } => {
-                let known = (1..=limits::PARAMETERS_MAX).contains(&(*parameters as u64));
-                require(known, "model.parameters", || format!("expected 1 to {}", limits::PARAMETERS_MAX))
-            }
-            ModelSpec::External(model) => self.check_external(model),
-            ModelSpec::Prompted { .. } => Ok(()),
-            ModelSpec::BlackBox { .. } => self.check_black_box(),
-            ModelSpec::Linear {} | ModelSpec::Lenet {} | ModelSpec::Cnn {} | ModelSpec::Resnet18Gn { .. } => {
-                Ok(())
-            }
-        }
+    /// Whether a model that answers these questions (`Hello.models`) can train the run.
+    ///
+    /// # Errors
+    /// Says what the run asks for that it does not answer.
+    pub fn check_abilities(&self, can: &[String]) -> Result<(), SpecError> {
+        external::check_abilities(self, can)
     }
 
-    fn check_data(&self) -> Result<(), SpecError> {
-        self.data.name.parse::<RunId>().map_err(|e| SpecError::new("data.name", e.to_string()))?;
-        require((2..=65_536).contains(&self.data.sequence), "data.sequence", || {
-            "expected 2 to 65,536".into()
-        })?;
-        self.check_predicts()?;
-        let by_class = matches!(
-            self.data.partition,
-            Some(PartitionSpec::Dirichlet { .. } | PartitionSpec::Pathological { .. })
-        );
-        let quantity = self.data.schema.as_ref().and_then(Schema::quantity);
-        require(quantity.is_none() || !by_class, "data.partition.kind", || {
-            "the run predicts a number, which has no classes to divide by; expected iid, size or natural"
-                .into()
-        })?;
-        let unweighted = self.data.class_weights.is_empty();
-        require(unweighted || quantity.is_none() && self.external().is_none(), "data.class_weights", || {
-            "only built-in models that predict classes have them".into()
-        })?;
-        if let Some(schema) = &self.data.schema {
-            self.data.weights_of(&schema.classes())?;
-        }
-        let is_weight = |weight: &f64| (1e-3..=1e3).contains(weight);
-        require(self.data.class_weights.values().all(is_weight), "data.class_weights", || {
-            "expected weights of 0.001 to 1000".into()
-        })?;
-        match &self.data.partition {
-            Some(PartitionSpec::Dirichlet { alpha, .. } | PartitionSpec::Quantity { alpha }) => {
-                require(alpha.is_finite() && *alpha > 0.0, "data.partition.alpha", || {
-                    "expected above 0".into()
-                })
-            }
-            Some(PartitionSpec::Pathological { classes }) => {
-                require(*classes > 0, "data.partition.classes", || "expected at least 1".into())
-            }
-            Some(PartitionSpec::Size { exponent }) => {
-                require(exponent.is_finite() && *exponent >= 0.0, "data.partition.exponent", || {
-                    "expected at least 0".into()
-                })
-            }
-            Some(PartitionSpec::Iid {} | PartitionSpec::Natural {} | PartitionSpec::File { .. }) | None => {
-                Ok(())
-            }
-        }
+    /// Whether workers whose training loop is their own can take part.
+    ///
+    /// # Errors
+    /// Names what the rule asks for inside the loop, and rules that ask for nothing.
+    pub fn check_own_loop(&self) -> Result<(), SpecError> {
+        external::check_own_loop(self)
     }
 
-    fn check_cohort(&self) -> Result<(), SpecError> {
-        let cohort = &self.cohort;
-        require(cohort.fraction.is_none() || cohort.size.is_none(), "cohort", || {
-            "`fraction` and `size` exclude each other".into()
-        })?;
-        require(cohort.fraction.is_none_or(|f| f > 0.0 && f <= 1.0), "cohort.fraction", || {
-            "expected in (0, 1]".into()
-        })?;
-        let size = 1..=fold::UPLOADS_MAX;
-        require(cohort.size.is_none_or(|n| size.contains(&n)), "cohort.size", || {
-            format!("expected 1 to {}", fold::UPLOADS_MAX)
-        })?;
-        require(size.contains(&cohort.min_updates), "cohort.min_updates", || {
-            format!("expected 1 to {}", fold::UPLOADS_MAX)
-        })?;
-        require(cohort.size.is_none_or(|n| cohort.min_updates <= n), "cohort.min_updates", || {
-            "more than the cohort's size: no round could ever commit".into()
-        })?;
-        self.check_sampler()?;
-        require(cohort.min_workers >= 1, "cohort.min_workers", || "expected at least 1".into())?;
-        require((1..=31_536_000).contains(&cohort.deadline_s), "cohort.deadline_s", || {
-            "expected 1 second to a year".into()
-        })
+    /// How the peers of a decentralised run mix, or what is wrong with its run file.
+    pub fn mixing(&self) -> Result<Mixing, SpecError> {
+        topology::mixing(self)
     }
 }
 
-impl RunSpec {
-    fn check_sampler(&self) -> Result<(), SpecError> {
-        let wrong = |detail: &str| Err(SpecError::new("cohort.sampler", detail));
-        let size = self.cohort.size;
-        match self.cohort.sampler {
-            None | Some(Sampler::Uniform {}) => return Ok(()),
-            Some(_) if self.privacy.is_some() => {
-                return wrong("`privacy.sampling` draws the cohort of a private run; leave the key out");
-            }
-            Some(Sampler::Poisson { .. }) => {
-                return wrong("`poisson` is what private runs draw by: `privacy.sampling`");
-            }
-            Some(Sampler::PowerOfChoice { candidates } | Sampler::Diverse { candidates, .. }) => {
-                if size.is_none_or(|size| size > candidates) {
-                    return wrong("expected `cohort.size`, and at least as many `candidates`");
-                }
-            }
-            Some(Sampler::WithReplacement {} | Sampler::SizeWeighted {}) => {}
+fn check_model(spec: &RunSpec) -> Result<(), SpecError> {
+    let wide = |width: usize| (1..=65_536).contains(&width);
+    let range = || "expected 1 to 65,536".to_owned();
+    match &spec.model {
+        ModelSpec::Mlp { hidden } => {
+            require(hidden.len() <= 64 && hidden.iter().all(|&h| wide(h)), "model.hidden", range)
         }
-        let partial = size.is_some() || self.cohort.fraction.is_some();
-        require(partial, "cohort.sampler", || {
-            "where all take part nobody is drawn: give `size` or `fraction`".into()
-        })?;
-        let repeats = self.cohort.sampler == Some(Sampler::WithReplacement {});
-        require(!repeats || self.cohort.min_updates == 1, "cohort.min_updates", || {
-            "a cohort that is drawn with replacement may be one worker, several times; leave the key out"
-                .into()
-        })
+        ModelSpec::CharLstm { embedding, hidden, layers } => {
+            require(wide(*embedding) && wide(*hidden), "model.hidden", range)?;
+            require((1..=16).contains(layers), "model.layers", || "expected 1 to 16".into())
+        }
+        ModelSpec::CharGpt { width, heads, layers } => {
+            require(wide(*width), "model.width", range)?;
+            require(*heads >= 1 && width % heads == 0, "model.heads", || {
+                format!("{heads} heads do not divide a width of {width}")
+            })?;
+            require((1..=128).contains(layers), "model.layers", || "expected 1 to 128".into())
+        }
+        ModelSpec::Flat { parameters } => {
+            let known = (1..=limits::PARAMETERS_MAX).contains(&(*parameters as u64));
+            require(known, "model.parameters", || format!("expected 1 to {}", limits::PARAMETERS_MAX))
+        }
+        ModelSpec::External(model) => external::check(spec, model),
+        ModelSpec::Prompted { .. } => Ok(()),
+        ModelSpec::BlackBox { .. } => estimate::check_black_box(spec),
+        ModelSpec::Linear {} | ModelSpec::Lenet {} | ModelSpec::Cnn {} | ModelSpec::Resnet18Gn { .. } => {
+            Ok(())
+        }
     }
+}
+
+fn check_data(spec: &RunSpec) -> Result<(), SpecError> {
+    spec.data.name.parse::<RunId>().map_err(|e| SpecError::new("data.name", e.to_string()))?;
+    require((2..=65_536).contains(&spec.data.sequence), "data.sequence", || "expected 2 to 65,536".into())?;
+    predicts::check(spec)?;
+    let by_class = matches!(
+        spec.data.partition,
+        Some(PartitionSpec::Dirichlet { .. } | PartitionSpec::Pathological { .. })
+    );
+    let quantity = spec.data.schema.as_ref().and_then(Schema::quantity);
+    require(quantity.is_none() || !by_class, "data.partition.kind", || {
+        "the run predicts a number, which has no classes to divide by; expected iid, size or natural".into()
+    })?;
+    let unweighted = spec.data.class_weights.is_empty();
+    require(unweighted || quantity.is_none() && spec.external().is_none(), "data.class_weights", || {
+        "only built-in models that predict classes have them".into()
+    })?;
+    if let Some(schema) = &spec.data.schema {
+        spec.data.weights_of(&schema.classes())?;
+    }
+    let is_weight = |weight: &f64| (1e-3..=1e3).contains(weight);
+    require(spec.data.class_weights.values().all(is_weight), "data.class_weights", || {
+        "expected weights of 0.001 to 1000".into()
+    })?;
+    match &spec.data.partition {
+        Some(PartitionSpec::Dirichlet { alpha, .. } | PartitionSpec::Quantity { alpha }) => {
+            require(alpha.is_finite() && *alpha > 0.0, "data.partition.alpha", || "expected above 0".into())
+        }
+        Some(PartitionSpec::Pathological { classes }) => {
+            require(*classes > 0, "data.partition.classes", || "expected at least 1".into())
+        }
+        Some(PartitionSpec::Size { exponent }) => {
+            require(exponent.is_finite() && *exponent >= 0.0, "data.partition.exponent", || {
+                "expected at least 0".into()
+            })
+        }
+        Some(PartitionSpec::Iid {} | PartitionSpec::Natural {} | PartitionSpec::File { .. }) | None => Ok(()),
+    }
+}
+
+fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
+    let cohort = &spec.cohort;
+    require(cohort.fraction.is_none() || cohort.size.is_none(), "cohort", || {
+        "`fraction` and `size` exclude each other".into()
+    })?;
+    require(cohort.fraction.is_none_or(|f| f > 0.0 && f <= 1.0), "cohort.fraction", || {
+        "expected in (0, 1]".into()
+    })?;
+    let size = 1..=fold::UPLOADS_MAX;
+    require(cohort.size.is_none_or(|n| size.contains(&n)), "cohort.size", || {
+        format!("expected 1 to {}", fold::UPLOADS_MAX)
+    })?;
+    require(size.contains(&cohort.min_updates), "cohort.min_updates", || {
+        format!("expected 1 to {}", fold::UPLOADS_MAX)
+    })?;
+    require(cohort.size.is_none_or(|n| cohort.min_updates <= n), "cohort.min_updates", || {
+        "more than the cohort's size: no round could ever commit".into()
+    })?;
+    check_sampler(spec)?;
+    require(cohort.min_workers >= 1, "cohort.min_workers", || "expected at least 1".into())?;
+    require((1..=31_536_000).contains(&cohort.deadline_s), "cohort.deadline_s", || {
+        "expected 1 second to a year".into()
+    })
+}
+
+fn check_sampler(spec: &RunSpec) -> Result<(), SpecError> {
+    let wrong = |detail: &str| Err(SpecError::new("cohort.sampler", detail));
+    let size = spec.cohort.size;
+    match spec.cohort.sampler {
+        None | Some(Sampler::Uniform {}) => return Ok(()),
+        Some(_) if spec.privacy.is_some() => {
+            return wrong("`privacy.sampling` draws the cohort of a private run; leave the key out");
+        }
+        Some(Sampler::Poisson { .. }) => {
+            return wrong("`poisson` is what private runs draw by: `privacy.sampling`");
+        }
+        Some(Sampler::PowerOfChoice { candidates } | Sampler::Diverse { candidates, .. }) => {
+            if size.is_none_or(|size| size > candidates) {
+                return wrong("expected `cohort.size`, and at least as many `candidates`");
+            }
+        }
+        Some(Sampler::WithReplacement {} | Sampler::SizeWeighted {}) => {}
+    }
+    let partial = size.is_some() || spec.cohort.fraction.is_some();
+    require(partial, "cohort.sampler", || {
+        "where all take part nobody is drawn: give `size` or `fraction`".into()
+    })?;
+    let repeats = spec.cohort.sampler == Some(Sampler::WithReplacement {});
+    require(!repeats || spec.cohort.min_updates == 1, "cohort.min_updates", || {
+        "a cohort that is drawn with replacement may be one worker, several times; leave the key out".into()
+    })
 }
 
 #[cfg(test)]

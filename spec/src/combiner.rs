@@ -3,7 +3,7 @@
 use super::{RunSpec, SpecError, check::require};
 use algorithms::{
     Algorithm,
-    combine::{Combiner, Needs, attacks::Attack},
+    combine::{Combiner, attacks::Attack},
     fold::{Fold, Weighting},
 };
 use serde::{Deserialize, Serialize};
@@ -64,54 +64,47 @@ impl From<AttackSpec> for Keys {
     }
 }
 
-impl RunSpec {
-    /// Folds as the combiner weighs them.
-    pub(super) fn weighed(&self, mut folds: Vec<Fold>) -> Vec<Fold> {
-        if self.combiner == Some(Combiner::Mean {}) {
-            for fold in &mut folds {
-                fold.weighting = Weighting::Uniform;
-            }
+/// Folds as the combiner weighs them.
+pub(super) fn weighed(spec: &RunSpec, mut folds: Vec<Fold>) -> Vec<Fold> {
+    if spec.combiner == Some(Combiner::Mean {}) {
+        for fold in &mut folds {
+            fold.weighting = Weighting::Uniform;
         }
-        folds
     }
+    folds
+}
 
-    /// The combiner, if it must see all updates of a round at once.
-    pub fn spooled(&self) -> Option<Combiner> {
-        self.combiner.filter(|combiner| combiner.needs() != Needs::Each)
-    }
-
-    pub(super) fn check_combiner(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        if let Some(AttackSpec { fraction, .. }) = self.attack {
-            require((0.0..1.0).contains(&fraction), "attack.fraction", || {
-                format!("{fraction}, expected at least 0 and below 1")
-            })?;
-            require(self.compression.is_none(), "attack", || {
-                "what liars would send through a compressor is not simulated; remove `[compression]`".into()
-            })?;
-        }
-        let Some(combiner) = self.combiner else { return Ok(()) };
-        combiner.check().map_err(|error| SpecError::new("combiner", error.to_string()))?;
-        require(self.privacy.is_none(), "combiner", || {
-            "a private run is paid for as a sum of clipped updates; remove one of the two sections".into()
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    if let Some(AttackSpec { fraction, .. }) = spec.attack {
+        require((0.0..1.0).contains(&fraction), "attack.fraction", || {
+            format!("{fraction}, expected at least 0 and below 1")
         })?;
-        let (needed, least) = (combiner.needed(), self.cohort.min_updates);
-        require(least >= needed, "cohort.min_updates", || {
-            format!("{least}, but the combiner needs at least {needed} updates in every round")
+        require(spec.compression.is_none(), "attack", || {
+            "what liars would send through a compressor is not simulated; remove `[compression]`".into()
         })?;
-        if matches!(combiner, Combiner::Mean {} | Combiner::WeightedMean {}) {
-            return Ok(());
-        }
-        let kind = &self.algorithm.kind;
-        let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `{kind}`: {why}")));
-        if !algorithm.mirrored().is_empty() || !algorithm.recalled().is_empty() {
-            return refuse("its server must follow the exact mean of its clients' states; use `mean`");
-        }
-        // In an upload for a model of two scalars, a vector of another length is a scalar.
-        if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
-            return refuse(&format!("`{name}` belongs to each update and cannot be combined by itself"));
-        }
-        Ok(())
     }
+    let Some(combiner) = spec.combiner else { return Ok(()) };
+    combiner.check().map_err(|error| SpecError::new("combiner", error.to_string()))?;
+    require(spec.privacy.is_none(), "combiner", || {
+        "a private run is paid for as a sum of clipped updates; remove one of the two sections".into()
+    })?;
+    let (needed, least) = (combiner.needed(), spec.cohort.min_updates);
+    require(least >= needed, "cohort.min_updates", || {
+        format!("{least}, but the combiner needs at least {needed} updates in every round")
+    })?;
+    if matches!(combiner, Combiner::Mean {} | Combiner::WeightedMean {}) {
+        return Ok(());
+    }
+    let kind = &spec.algorithm.kind;
+    let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `{kind}`: {why}")));
+    if !algorithm.mirrored().is_empty() || !algorithm.recalled().is_empty() {
+        return refuse("its server must follow the exact mean of its clients' states; use `mean`");
+    }
+    // In an upload for a model of two scalars, a vector of another length is a scalar.
+    if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
+        return refuse(&format!("`{name}` belongs to each update and cannot be combined by itself"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

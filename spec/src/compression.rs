@@ -1,11 +1,7 @@
-//! `[compression]`: how updates are made smaller on their way to the coordinator; and that what is personal is
-//! left out there.
+//! `[compression]`: how updates are made smaller on their way to the coordinator.
 
 use super::{RunSpec, SpecError, check::require};
-use algorithms::{
-    Algorithm,
-    compress::{Compressor, Packing},
-};
+use algorithms::compress::Compressor;
 use serde::{Deserialize, Serialize};
 
 type Keys = serde_json::Map<String, serde_json::Value>;
@@ -51,70 +47,26 @@ impl From<CompressionSpec> for Keys {
     }
 }
 
-impl RunSpec {
-    /// Whether a worker keeps something between rounds: the algorithm's client state, a personal model, or what
-    /// compression lost.
-    pub fn has_client_state(&self, algorithm: &dyn Algorithm) -> bool {
-        algorithm.has_client_state()
-            || self.has_personal_models(algorithm)
-            || self.compression.is_some_and(|compression| compression.feedback)
-    }
-
-    /// Whether uploads travel otherwise than as they are: compressed, or without what is a worker's own. In a
-    /// private run all of it travels, since what is promised is of sums of whole uploads; in a secure one, since
-    /// masks lie on whole uploads.
-    pub fn packs_uploads(&self) -> bool {
-        let is_whole = self.privacy.is_some() || self.secure.is_some();
-        self.compression.is_some() || (self.keeps_parts() && !is_whole)
-    }
-
-    /// How uploads travel, if not as they are, for a model of these tensors (name and dimensions).
-    ///
-    /// # Errors
-    /// If a key is out of its range, or names no tensor.
-    pub fn packing(
-        &self,
-        algorithm: &dyn Algorithm,
-        tensors: &[(String, Vec<usize>)],
-    ) -> Result<Option<Packing>, SpecError> {
-        let own = self.own(tensors)?;
-        if !self.packs_uploads() {
-            return Ok(None);
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let Some(CompressionSpec { compressor, feedback }) = spec.compression else { return Ok(()) };
+    compressor.check().map_err(|error| SpecError::new("compression", error.to_string()))?;
+    let unbiased = matches!(compressor, Compressor::RandomK { unbiased: true, .. });
+    require(!(unbiased && feedback), "compression.feedback", || {
+        "what `unbiased` multiplies by d/k would be given back a second time; leave one of them out".into()
+    })?;
+    require(spec.privacy.is_none(), "compression", || {
+        "a private run checks the norm of exactly what its clients clipped, and pays for one round of it: \
+         compression changes the norm, and its feedback carries a client's past rounds into later ones; \
+         remove one of the two sections"
+            .into()
+    })?;
+    let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
+    let names = [Some(spec.algorithm.kind.as_str()), base];
+    match SENSELESS.iter().find(|(name, _)| names.contains(&Some(*name))) {
+        Some((name, why)) => {
+            Err(SpecError::new("compression", format!("`{name}` cannot be compressed: {why}")))
         }
-        let CompressionSpec { compressor, feedback } =
-            self.compression.unwrap_or(CompressionSpec { compressor: Compressor::None {}, feedback: false });
-        let shapes: Vec<Vec<usize>> = tensors.iter().map(|(_, dimensions)| dimensions.clone()).collect();
-        let length = shapes.iter().map(|dimensions| dimensions.iter().product::<usize>()).sum();
-        let packing = Packing::for_uploads(compressor, feedback, algorithm.upload(length), &shapes)
-            .map_err(|error| SpecError::new("compression", error.to_string()))?;
-        Ok(Some(match own {
-            Some(own) => packing.without(own),
-            None => packing,
-        }))
-    }
-
-    pub(super) fn check_compression(&self) -> Result<(), SpecError> {
-        let Some(CompressionSpec { compressor, feedback }) = self.compression else { return Ok(()) };
-        compressor.check().map_err(|error| SpecError::new("compression", error.to_string()))?;
-        let unbiased = matches!(compressor, Compressor::RandomK { unbiased: true, .. });
-        require(!(unbiased && feedback), "compression.feedback", || {
-            "what `unbiased` multiplies by d/k would be given back a second time; leave one of them out"
-                .into()
-        })?;
-        require(self.privacy.is_none(), "compression", || {
-            "a private run checks the norm of exactly what its clients clipped, and pays for one round of it: \
-             compression changes the norm, and its feedback carries a client's past rounds into later ones; \
-             remove one of the two sections"
-                .into()
-        })?;
-        let base = self.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-        let names = [Some(self.algorithm.kind.as_str()), base];
-        match SENSELESS.iter().find(|(name, _)| names.contains(&Some(*name))) {
-            Some((name, why)) => {
-                Err(SpecError::new("compression", format!("`{name}` cannot be compressed: {why}")))
-            }
-            None => Ok(()),
-        }
+        None => Ok(()),
     }
 }
 

@@ -4,15 +4,9 @@
 //! from its file, before anybody asks.
 
 use super::{LocalSpec, Mode, ModelSpec, PromptSpec, RunSpec, SpecError, check::require};
-use algorithms::{
-    Algorithm, Vectors,
-    estimate::{Estimator, Law},
-    fresh_server,
-    local::LocalPlan,
-};
+use algorithms::estimate::{Estimator, Law};
 use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// How gradients are estimated.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -55,141 +49,62 @@ pub struct Queries {
     pub always: u64,
 }
 
-impl RunSpec {
-    /// Name of the provider whose model the run asks.
-    pub fn provider(&self) -> Option<&str> {
-        if let ModelSpec::BlackBox { provider, .. } = &self.model { Some(provider) } else { None }
-    }
-
-    /// Queries of one local run of a round, if its model only answers. `passes`: gradients of a step.
-    pub fn queries_of_steps(&self, round: u64, passes: u64) -> Option<u64> {
-        self.provider()?;
-        let (estimate, steps) = (self.local.estimate?, u64::from(self.local.steps?));
-        let sides = 2 * u64::from(estimate.draws);
-        Some(steps.saturating_mul(passes * sides).saturating_mul(self.batch(round) as u64))
-    }
-
-    /// Queries that a worker must have left before it begins a local run, if the model only answers: those of that run, and
-    /// before the first round those of all rounds, if it is sure to take part in them and has one local run in each: of
-    /// several, the later ones would be asked for what the first has used. `besides`: examples that each local run asks for
-    /// beside its steps, which the worker knows.
-    pub fn queries_due(&self, round: u64, passes: u64, besides: u64) -> Option<u64> {
-        let update = self.queries_of_steps(round, passes)?.saturating_add(besides);
-        let cohort = &self.cohort;
-        let all = cohort.size.is_none() && cohort.fraction.is_none_or(|fraction| fraction >= 1.0);
-        let is_sure = round == 0 && all && self.asynchronous.is_none() && self.privacy.is_none();
-        if !is_sure || self.first_part().is_some() || self.make_algorithm().ok()?.effort().is_some() {
-            return Some(update);
-        }
-        let all_besides = besides.saturating_mul(self.rounds.max(1));
-        Some(update.max(self.queries()?.always.saturating_add(all_besides)))
-    }
-
-    /// Queries of the whole run, if its model only answers: without evaluations, and without what is asked again because
-    /// an answer was lost.
-    pub fn queries(&self) -> Option<Queries> {
-        let update = self.queries_of_update()?;
-        let always = of_rounds(&update, 0, self.rounds.max(1))?;
-        let run = self.cohort.size.map(|size| always.saturating_mul(size as u64));
-        Some(Queries { update: update(self.rounds.saturating_sub(1))?, run, always })
-    }
-
-    /// Queries of one update by its round, if the model only answers.
-    pub fn queries_of_update(&self) -> Option<impl Fn(u64) -> Option<u64>> {
-        self.provider()?;
-        let algorithm = self.make_algorithm().ok()?;
-        let passes = first_plan(algorithm.as_ref()).probe.passes();
-        let extra = algorithm.effort().map(|effort| self.for_effort(&effort));
-        let first = self.first_part().map(|first| self.for_effort(&first.effort()));
-        Some(move |round: u64| {
-            let others = [&extra, &first].into_iter().flatten();
-            others.fold(self.queries_of_steps(round, passes), |sum, spec| {
-                Some(sum?.saturating_add(spec.queries_of_steps(round, passes)?))
-            })
-        })
-    }
-
-    /// Whether each update asks for all examples of its worker as well, if the model only answers: so many that no run file
-    /// knows them.
-    pub fn asks_for_all(&self) -> bool {
-        let first_loss = |algorithm: Box<dyn Algorithm>| first_plan(algorithm.as_ref()).start_loss;
-        self.provider().is_some() && self.make_algorithm().is_ok_and(first_loss)
-    }
-
-    pub(super) fn check_estimate(&self) -> Result<(), SpecError> {
-        let LocalSpec { estimate, steps, .. } = self.local;
-        let is_asked = self.provider().is_some();
-        let Some(EstimateSpec { draws, reach, .. }) = estimate else {
-            return require(!is_asked, "local.estimate", || {
-                "a model that only answers has no gradients; expected the section, e.g. `[local.estimate]` with \
-                 `draws = 1` and `reach = 0.01`"
-                    .into()
-            });
-        };
-        require((1..=10_000).contains(&draws), "local.estimate.draws", || {
-            format!("{draws}, expected 1 to 10,000")
-        })?;
-        require(reach.is_finite() && (1e-6..=1e3).contains(&reach), "local.estimate.reach", || {
-            format!("{reach}, expected a number from 1e-6 to 1000")
-        })?;
-        let mechanism = self.privacy.as_ref().map(privacy::PrivacySpec::mechanism);
-        require(mechanism != Some(MechanismKind::DpSgd), "privacy.mechanism", || {
-            "`dp_sgd` clips the gradient of each example, and an estimate from losses of a whole batch has none; use a \
-             mechanism for whole updates, such as `central_gaussian` or `local_gaussian`"
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let LocalSpec { estimate, steps, .. } = spec.local;
+    let is_asked = spec.provider().is_some();
+    let Some(EstimateSpec { draws, reach, .. }) = estimate else {
+        return require(!is_asked, "local.estimate", || {
+            "a model that only answers has no gradients; expected the section, e.g. `[local.estimate]` with \
+             `draws = 1` and `reach = 0.01`"
                 .into()
-        })?;
-        let has_losses = !matches!(self.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
-        require(has_losses, "local.estimate", || {
-            "estimates are for built-in models and for `black-box`; leave the section out".into()
-        })?;
-        require(!is_asked || steps.is_some(), "local.steps", || {
-            "expected a number of steps: what a run asks of a provider must be known before it begins".into()
-        })
-    }
-
-    /// Checks a model that only answers.
-    pub(super) fn check_black_box(&self) -> Result<(), SpecError> {
-        let ModelSpec::BlackBox { provider, prompt, classes } = &self.model else { return Ok(()) };
-        provider
-            .parse::<crate::names::RunId>()
-            .map_err(|error| SpecError::new("model.provider", error.to_string()))?;
-        require((2..=1_000_000).contains(classes), "model.classes", || {
-            format!("{classes}, expected the number of scores that the provider gives, at least 2")
-        })?;
-        let (key, size) = match prompt {
-            PromptSpec::Frame { padding } => ("model.prompt.padding", padding),
-            PromptSpec::Grid { size } => ("model.prompt.size", size),
-        };
-        require((1..=64).contains(size), key, || format!("{size}, expected 1 to 64"))?;
-        require(self.mode == Mode::Federated, "mode", || {
-            "peers have no providers; `black-box` belongs to federated runs".into()
-        })?;
-        let known = self.queries_of_update().and_then(|update| update(0)).is_some();
-        let says_enough = self.local.steps.is_some() && self.local.estimate.is_some();
-        require(known || !says_enough, "local.steps", || {
-            let kind = &self.algorithm.kind;
-            format!(
-                "`{kind}` or [personal] trains for whole epochs beside them; give those a number of steps, too"
-            )
-        })
-    }
+        });
+    };
+    require((1..=10_000).contains(&draws), "local.estimate.draws", || {
+        format!("{draws}, expected 1 to 10,000")
+    })?;
+    require(reach.is_finite() && (1e-6..=1e3).contains(&reach), "local.estimate.reach", || {
+        format!("{reach}, expected a number from 1e-6 to 1000")
+    })?;
+    let mechanism = spec.privacy.as_ref().map(privacy::PrivacySpec::mechanism);
+    require(mechanism != Some(MechanismKind::DpSgd), "privacy.mechanism", || {
+        "`dp_sgd` clips the gradient of each example, and an estimate from losses of a whole batch has none; use a \
+         mechanism for whole updates, such as `central_gaussian` or `local_gaussian`"
+            .into()
+    })?;
+    let has_losses = !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
+    require(has_losses, "local.estimate", || {
+        "estimates are for built-in models and for `black-box`; leave the section out".into()
+    })?;
+    require(!is_asked || steps.is_some(), "local.steps", || {
+        "expected a number of steps: what a run asks of a provider must be known before it begins".into()
+    })
 }
 
-/// Plan of a worker's first steps with a model of one weight: it shows what a rule asks for.
-fn first_plan(algorithm: &dyn Algorithm) -> LocalPlan {
-    let down = fresh_server(algorithm, Arc::new(vec![0.0]));
-    algorithm.plan(&down, &Vectors::new())
-}
-
-/// Sum of `update` over the rounds `from..to`. Batches grow and never shrink: what is the same in the first and the last
-/// of them is the same in all.
-fn of_rounds(update: &impl Fn(u64) -> Option<u64>, from: u64, to: u64) -> Option<u64> {
-    let (first, last) = (update(from)?, update(to - 1)?);
-    if first == last {
-        return Some(first.saturating_mul(to - from));
-    }
-    let middle = u64::midpoint(from, to);
-    Some(of_rounds(update, from, middle)?.saturating_add(of_rounds(update, middle, to)?))
+/// Checks a model that only answers.
+pub(super) fn check_black_box(spec: &RunSpec) -> Result<(), SpecError> {
+    let ModelSpec::BlackBox { provider, prompt, classes } = &spec.model else { return Ok(()) };
+    provider
+        .parse::<crate::names::RunId>()
+        .map_err(|error| SpecError::new("model.provider", error.to_string()))?;
+    require((2..=1_000_000).contains(classes), "model.classes", || {
+        format!("{classes}, expected the number of scores that the provider gives, at least 2")
+    })?;
+    let (key, size) = match prompt {
+        PromptSpec::Frame { padding } => ("model.prompt.padding", padding),
+        PromptSpec::Grid { size } => ("model.prompt.size", size),
+    };
+    require((1..=64).contains(size), key, || format!("{size}, expected 1 to 64"))?;
+    require(spec.mode == Mode::Federated, "mode", || {
+        "peers have no providers; `black-box` belongs to federated runs".into()
+    })?;
+    let known = spec.queries_of_update().and_then(|update| update(0)).is_some();
+    let says_enough = spec.local.steps.is_some() && spec.local.estimate.is_some();
+    require(known || !says_enough, "local.steps", || {
+        let kind = &spec.algorithm.kind;
+        format!(
+            "`{kind}` or [personal] trains for whole epochs beside them; give those a number of steps, too"
+        )
+    })
 }
 
 #[cfg(test)]

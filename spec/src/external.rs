@@ -51,87 +51,71 @@ impl ExternalModel {
     }
 }
 
-impl RunSpec {
-    /// The model, if it is somebody's own.
-    pub fn external(&self) -> Option<&ExternalModel> {
-        if let ModelSpec::External(model) = &self.model { Some(model) } else { None }
+/// A run with a model of one's own may leave `[data]` out: the data then have the model's name.
+pub(super) fn name_data(spec: &mut RunSpec) -> Result<(), SpecError> {
+    if !spec.data.name.is_empty() {
+        return Ok(());
     }
+    let ModelSpec::External(model) = &spec.model else {
+        return Err(SpecError::new(
+            "run file",
+            "missing field `data`; expected `[data]` with `name = \"…\"`",
+        ));
+    };
+    spec.data.name.clone_from(&model.name);
+    Ok(())
+}
 
-    /// A run with a model of one's own may leave `[data]` out: the data then have the model's name.
-    pub(super) fn name_data(&mut self) -> Result<(), SpecError> {
-        if !self.data.name.is_empty() {
-            return Ok(());
-        }
-        let ModelSpec::External(model) = &self.model else {
-            return Err(SpecError::new(
-                "run file",
-                "missing field `data`; expected `[data]` with `name = \"…\"`",
-            ));
-        };
-        self.data.name.clone_from(&model.name);
-        Ok(())
-    }
+pub(super) fn check(spec: &RunSpec, model: &ExternalModel) -> Result<(), SpecError> {
+    model.name.parse::<RunId>().map_err(|error| SpecError::new("model.name", error.to_string()))?;
+    require(!spec.data.augment, "data.augment", || {
+        "the data set of a model of one's own changes its examples itself; leave the key out".into()
+    })?;
+    require(!spec.evaluation.details, "evaluation.details", || {
+        "a model of one's own measures what it likes; leave the key out".into()
+    })
+}
 
-    pub(super) fn check_external(&self, model: &ExternalModel) -> Result<(), SpecError> {
-        model.name.parse::<RunId>().map_err(|error| SpecError::new("model.name", error.to_string()))?;
-        require(!self.data.augment, "data.augment", || {
-            "the data set of a model of one's own changes its examples itself; leave the key out".into()
-        })?;
-        require(!self.evaluation.details, "evaluation.details", || {
-            "a model of one's own measures what it likes; leave the key out".into()
-        })
+/// Whether a model that answers these questions (`Hello.models`) can train the run.
+pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), SpecError> {
+    let answers = |question: &str| can.iter().any(|known| known == question);
+    let each = spec.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd);
+    require(!each || answers("clipped_gradient"), "privacy.mechanism", || {
+        "`dp_sgd` clips the gradient of each example, which workers' models of this name do not answer for; \
+         use one that does (`starling.torch.Torch` without BatchNorm, whose place GroupNorm can take), or another \
+         mechanism"
+            .into()
+    })?;
+    if answers("gradient") || each {
+        return Ok(());
     }
+    require(answers("fit"), "model.name", || {
+        "workers' models of this name can be measured, but not trained".into()
+    })?;
+    check_own_loop(spec)
+}
 
-    /// Whether a model that answers these questions (`Hello.models`) can train the run.
-    ///
-    /// # Errors
-    /// Says what the run asks for that it does not answer.
-    pub fn check_abilities(&self, can: &[String]) -> Result<(), SpecError> {
-        let answers = |question: &str| can.iter().any(|known| known == question);
-        let each = self.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd);
-        require(!each || answers("clipped_gradient"), "privacy.mechanism", || {
-            "`dp_sgd` clips the gradient of each example, which workers' models of this name do not answer for; \
-             use one that does (`starling.torch.Torch` without BatchNorm, whose place GroupNorm can take), or another \
-             mechanism"
-                .into()
-        })?;
-        if answers("gradient") || each {
-            return Ok(());
-        }
-        require(answers("fit"), "model.name", || {
-            "workers' models of this name can be measured, but not trained".into()
-        })?;
-        self.check_own_loop()
+/// Whether workers whose training loop is their own can take part.
+pub(super) fn check_own_loop(spec: &RunSpec) -> Result<(), SpecError> {
+    require(spec.local.optimizer.is_plain(), "local.optimizer", || {
+        "a training loop of one's own has an optimizer of its own; leave the key out".into()
+    })?;
+    for (is_set, key) in
+        [(spec.local.clip.is_some(), "local.clip"), (spec.local.weight_decay != 0.0, "local.weight_decay")]
+    {
+        require(!is_set, key, || "a training loop of one's own does that itself; leave the key out".into())?;
     }
-
-    /// Whether workers whose training loop is their own can take part.
-    ///
-    /// # Errors
-    /// Names what the rule asks for inside the loop, and rules that ask for nothing.
-    pub fn check_own_loop(&self) -> Result<(), SpecError> {
-        require(self.local.optimizer.is_plain(), "local.optimizer", || {
-            "a training loop of one's own has an optimizer of its own; leave the key out".into()
-        })?;
-        for (is_set, key) in [
-            (self.local.clip.is_some(), "local.clip"),
-            (self.local.weight_decay != 0.0, "local.weight_decay"),
-        ] {
-            require(!is_set, key, || {
-                "a training loop of one's own does that itself; leave the key out".into()
-            })?;
-        }
-        let algorithm = self.algorithm.make()?;
-        // Formulas tell it themselves: what they add may be nothing where it is tried.
-        let corrects = self.algorithm.program().is_some_and(|program| program.corrects_steps());
-        let reason = step_needs(algorithm.as_ref()).or(corrects.then_some(CORRECTS));
-        let Some(reason) = reason else { return Ok(()) };
-        let kind = &self.algorithm.kind;
-        let detail = format!(
-            "`{kind}` {reason}, which a training loop of one's own does not do; use a model that answers for \
-             gradients (`starling.torch.Torch`), or one of {WITHOUT_STEPS}"
-        );
-        Err(SpecError::new("algorithm.kind", detail))
-    }
+    let algorithm = spec.algorithm.make()?;
+    // Formulas tell it themselves: what they add may be nothing where it is tried.
+    let corrects = spec.algorithm.program().is_some_and(|program| program.corrects_steps());
+    let reason = step_needs(algorithm.as_ref()).or(corrects.then_some(CORRECTS));
+    let Some(reason) = reason else { return Ok(()) };
+    let kind = &spec.algorithm.kind;
+    let detail = format!(
+        "`{kind}` {reason}, which a training loop of one's own does not do; use a model that answers for \
+         gradients (`starling.torch.Torch`), or one of {WITHOUT_STEPS}"
+    );
+    Err(SpecError::new("algorithm.kind", detail))
 }
 
 /// Need of a rule inside a local run beyond plain steps, in its first round or the next one.

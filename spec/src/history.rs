@@ -12,37 +12,23 @@ pub struct HistorySpec {
     pub every: u64,
 }
 
-impl RunSpec {
-    /// Whether the server's vectors are kept as they are after so many rounds.
-    pub fn keeps_state_after(&self, rounds: u64) -> bool {
-        let is_due = |history: &HistorySpec| history.every > 0 && rounds.is_multiple_of(history.every);
-        rounds < self.rounds && self.history.as_ref().is_some_and(is_due)
-    }
-
-    /// The specification as workers need it: older ones know no keys that concern the coordinator alone.
-    #[must_use]
-    pub fn for_workers(&self) -> Self {
-        Self { history: None, ..self.clone() }
-    }
-
-    pub(super) fn check_history(&self) -> Result<(), SpecError> {
-        let Some(HistorySpec { every }) = self.history else { return Ok(()) };
-        let refuse = |holds: bool, why: &str| require(holds, "history", || why.to_owned());
-        refuse(
-            self.mode == Mode::Federated,
-            "a coordinator keeps older models, and peers have none in common; the section belongs to federated runs",
-        )?;
-        require(every > 0, "history.every", || "expected at least 1 round".into())?;
-        refuse(
-            self.asynchronous.is_none(),
-            "a run without rounds is trained again from its start; leave the section out",
-        )?;
-        refuse(
-            self.privacy.is_none(),
-            "a private run is trained again from its start, since all its rounds are paid for together; leave the \
-             section out",
-        )
-    }
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let Some(HistorySpec { every }) = spec.history else { return Ok(()) };
+    let refuse = |holds: bool, why: &str| require(holds, "history", || why.to_owned());
+    refuse(
+        spec.mode == Mode::Federated,
+        "a coordinator keeps older models, and peers have none in common; the section belongs to federated runs",
+    )?;
+    require(every > 0, "history.every", || "expected at least 1 round".into())?;
+    refuse(
+        spec.asynchronous.is_none(),
+        "a run without rounds is trained again from its start; leave the section out",
+    )?;
+    refuse(
+        spec.privacy.is_none(),
+        "a private run is trained again from its start, since all its rounds are paid for together; leave the \
+         section out",
+    )
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod buffers;
 mod check;
 mod combiner;
 mod compression;
+mod derived;
 mod estimate;
 mod external;
 mod history;
@@ -236,27 +237,6 @@ fn is_no_epoch(epochs: &u32) -> bool {
 
 fn default_sequence() -> usize {
     80
-}
-
-impl RunSpec {
-    /// Whether workers are asked what their data look like, if all can tell. A private run does not pay for that.
-    pub fn asks_for_schema(&self) -> bool {
-        let is_built_in = !matches!(self.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
-        is_built_in && self.data.schema.is_none() && self.privacy.is_none()
-    }
-
-    /// Notes in a file of the run's model, so that it can be used without the run file: the data's schema and
-    /// the network. Nothing for a run without a schema.
-    pub fn notes(&self) -> Vec<(String, String)> {
-        self.notes_with(self.data.schema.as_ref())
-    }
-
-    /// Notes in a file of a model whose schema the data alone decide.
-    pub fn notes_with(&self, schema: Option<&schema::Schema>) -> Vec<(String, String)> {
-        let Some(schema) = schema else { return Vec::new() };
-        let network = serde_json::to_string(&self.model).expect("names and finite numbers only");
-        vec![("schema".to_owned(), schema.to_json()), ("network".to_owned(), network)]
-    }
 }
 
 /// How a data set is divided among clients.

@@ -1,7 +1,7 @@
-//! `[local]`: training on a worker, and what of it changes from round to round.
+//! `[local]`: training on a worker: its length, mini-batches and learning rate.
 
-use super::{EstimateSpec, Optimizer, RunSpec, SpecError, check::require};
-use algorithms::schedule::{Growth, LearningRate, Schedule};
+use super::{EstimateSpec, Optimizer, RunSpec, SpecError, check::require, estimate, optimizer};
+use algorithms::schedule::{Growth, Schedule};
 use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
 
@@ -91,69 +91,52 @@ impl Default for LocalSpec {
     }
 }
 
-impl RunSpec {
-    /// Learning rate of a round, computed in `f64`: `lr · lr_decay^t`, times the schedule's factor.
-    pub fn lr(&self, round: u64) -> f32 {
-        let LocalSpec { lr, lr_decay, schedule, warmup, .. } = self.local;
-        let rate = LearningRate { schedule: schedule.unwrap_or_default(), warmup };
-        (f64::from(lr) * f64::from(lr_decay).powf(round as f64) * rate.factor(round, self.rounds)) as f32
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let local = &spec.local;
+    require(local.steps != Some(0), "local.steps", || "expected at least 1".into())?;
+    require(local.epochs >= 1 || local.steps.is_some(), "local.epochs", || "expected at least 1".into())?;
+    check_batch(spec)?;
+    require(local.lr.is_finite() && local.lr > 0.0, "local.lr", || "expected a number above 0".into())?;
+    require(local.lr_decay > 0.0 && local.lr_decay <= 1.0, "local.lr_decay", || "expected in (0, 1]".into())?;
+    if let Some(schedule) = local.schedule {
+        schedule.validate().map_err(|error| SpecError::new("local.schedule", error.to_string()))?;
     }
+    require(local.warmup < spec.rounds, "local.warmup", || {
+        format!("{} rounds, expected fewer than the run's {}", local.warmup, spec.rounds)
+    })?;
+    require(local.weight_decay.is_finite() && local.weight_decay >= 0.0, "local.weight_decay", || {
+        "expected at least 0".into()
+    })?;
+    require(local.clip.is_none_or(|clip| clip.is_finite() && clip > 0.0), "local.clip", || {
+        "expected a number above 0; leave the key out for no clipping".into()
+    })?;
+    estimate::check(spec)?;
+    optimizer::check_keys(spec)
+}
 
-    /// Examples in a mini-batch of a round.
-    pub fn batch(&self, round: u64) -> usize {
-        let LocalSpec { batch, growth, .. } = self.local;
-        growth.map_or(batch, |growth| growth.batch(batch, round)).max(1)
+fn check_batch(spec: &RunSpec) -> Result<(), SpecError> {
+    let LocalSpec { batch, growth, accumulate, .. } = spec.local;
+    require((1..=BATCH_MAX).contains(&batch), "local.batch", || "expected 1 to 1,000,000".into())?;
+    if let Some(growth) = growth {
+        growth.validate(batch).map_err(|error| SpecError::new("local.growth", error.to_string()))?;
+        require(growth.max() <= BATCH_MAX, "local.growth", || {
+            format!("`max` is {}, expected at most 1,000,000", growth.max())
+        })?;
     }
-
-    pub(super) fn check_local(&self) -> Result<(), SpecError> {
-        let local = &self.local;
-        require(local.steps != Some(0), "local.steps", || "expected at least 1".into())?;
-        require(local.epochs >= 1 || local.steps.is_some(), "local.epochs", || "expected at least 1".into())?;
-        self.check_batch()?;
-        require(local.lr.is_finite() && local.lr > 0.0, "local.lr", || "expected a number above 0".into())?;
-        require(local.lr_decay > 0.0 && local.lr_decay <= 1.0, "local.lr_decay", || {
-            "expected in (0, 1]".into()
-        })?;
-        if let Some(schedule) = local.schedule {
-            schedule.validate().map_err(|error| SpecError::new("local.schedule", error.to_string()))?;
-        }
-        require(local.warmup < self.rounds, "local.warmup", || {
-            format!("{} rounds, expected fewer than the run's {}", local.warmup, self.rounds)
-        })?;
-        require(local.weight_decay.is_finite() && local.weight_decay >= 0.0, "local.weight_decay", || {
-            "expected at least 0".into()
-        })?;
-        require(local.clip.is_none_or(|clip| clip.is_finite() && clip > 0.0), "local.clip", || {
-            "expected a number above 0; leave the key out for no clipping".into()
-        })?;
-        self.check_estimate()?;
-        self.check_optimizer_keys()
+    require((1..=batch).contains(&accumulate), "local.accumulate", || {
+        format!("{accumulate} parts of a mini-batch of {batch}, expected 1 to {batch}")
+    })?;
+    if spec.privacy.as_ref().is_none_or(|privacy| privacy.mechanism() != MechanismKind::DpSgd) {
+        return Ok(());
     }
-
-    fn check_batch(&self) -> Result<(), SpecError> {
-        let LocalSpec { batch, growth, accumulate, .. } = self.local;
-        require((1..=BATCH_MAX).contains(&batch), "local.batch", || "expected 1 to 1,000,000".into())?;
-        if let Some(growth) = growth {
-            growth.validate(batch).map_err(|error| SpecError::new("local.growth", error.to_string()))?;
-            require(growth.max() <= BATCH_MAX, "local.growth", || {
-                format!("`max` is {}, expected at most 1,000,000", growth.max())
-            })?;
-        }
-        require((1..=batch).contains(&accumulate), "local.accumulate", || {
-            format!("{accumulate} parts of a mini-batch of {batch}, expected 1 to {batch}")
-        })?;
-        if self.privacy.as_ref().is_none_or(|privacy| privacy.mechanism() != MechanismKind::DpSgd) {
-            return Ok(());
-        }
-        require(growth.is_none(), "local.growth", || {
-            "`dp_sgd` draws the records of a step at the rate of `privacy.sampling`, which every step was paid \
-             for; leave the key out"
-                .into()
-        })?;
-        require(accumulate == 1, "local.accumulate", || {
-            "`dp_sgd` computes the records of a step in groups of its own; leave the key out".into()
-        })
-    }
+    require(growth.is_none(), "local.growth", || {
+        "`dp_sgd` draws the records of a step at the rate of `privacy.sampling`, which every step was paid \
+         for; leave the key out"
+            .into()
+    })?;
+    require(accumulate == 1, "local.accumulate", || {
+        "`dp_sgd` computes the records of a step in groups of its own; leave the key out".into()
+    })
 }
 
 #[cfg(test)]

@@ -6,63 +6,51 @@
 use super::{RunSpec, SpecError, check::require, secure::MEMBERS_MAX};
 use privacy::{Adjacency, PrivacySpec};
 
-impl RunSpec {
-    /// Whether a round's updates are added up as integers of a private sum, and not folded into means.
-    pub fn has_private_sum(&self) -> bool {
-        self.has_central_noise() || self.has_shares()
+/// Refuses what would make the promise of a run with masks untrue, or cannot be paid for with them.
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let Some(privacy) = &spec.privacy else { return Ok(()) };
+    if !spec.has_private_sum() {
+        return Ok(());
     }
+    require(spec.secret_rate().is_none(), "privacy.sampling", || {
+        "members of a round with [secure] know each other, so that no draw is a secret; expected `everyone` or a \
+         `participation` cap"
+            .into()
+    })?;
+    require(privacy.adjacency() != Adjacency::AddRemove, "privacy.adjacency", || {
+        "members of a round with [secure] know each other, so that nobody can hide that a client was there; expected \
+         `zero_out` or `replace_one`"
+            .into()
+    })?;
+    require(privacy.adaptive().is_none(), "privacy.adaptive_clipping", || {
+        "the coordinator would count the updates within the norm one by one, and [secure] hides them; remove the key, \
+         or remove [secure]"
+            .into()
+    })?;
+    require(privacy.metrics().is_none(), "privacy.metrics", || {
+        "the coordinator would add up the losses of single updates, and [secure] hides them; remove the key, or remove \
+         [secure]"
+            .into()
+    })?;
+    require(spec.expected_clients() <= MEMBERS_MAX as f64, "cohort.population", || {
+        format!(
+            "{} clients in a round, but with [secure] at most {MEMBERS_MAX} take part; draw fewer by `cohort.size`",
+            spec.expected_clients()
+        )
+    })?;
+    check_shares(spec, privacy)
+}
 
-    /// Whether each worker pays for its uploads from a ledger of its own, since the noise holds against the coordinator.
-    pub fn charges_workers(&self) -> bool {
-        self.has_local_noise() || (self.secure.is_some() && self.has_shares())
-    }
-
-    /// Refuses what would make the promise of a run with masks untrue, or cannot be paid for with them.
-    pub(super) fn check_masked_noise(&self) -> Result<(), SpecError> {
-        let Some(privacy) = &self.privacy else { return Ok(()) };
-        if !self.has_private_sum() {
-            return Ok(());
-        }
-        require(self.secret_rate().is_none(), "privacy.sampling", || {
-            "members of a round with [secure] know each other, so that no draw is a secret; expected `everyone` or a \
-             `participation` cap"
-                .into()
-        })?;
-        require(privacy.adjacency() != Adjacency::AddRemove, "privacy.adjacency", || {
-            "members of a round with [secure] know each other, so that nobody can hide that a client was there; expected \
-             `zero_out` or `replace_one`"
-                .into()
-        })?;
-        require(privacy.adaptive().is_none(), "privacy.adaptive_clipping", || {
-            "the coordinator would count the updates within the norm one by one, and [secure] hides them; remove the key, \
-             or remove [secure]"
-                .into()
-        })?;
-        require(privacy.metrics().is_none(), "privacy.metrics", || {
-            "the coordinator would add up the losses of single updates, and [secure] hides them; remove the key, or remove \
-             [secure]"
-                .into()
-        })?;
-        require(self.expected_clients() <= MEMBERS_MAX as f64, "cohort.population", || {
-            format!(
-                "{} clients in a round, but with [secure] at most {MEMBERS_MAX} take part; draw fewer by `cohort.size`",
-                self.expected_clients()
-            )
-        })?;
-        self.check_masked_shares(privacy)
-    }
-
-    fn check_masked_shares(&self, privacy: &PrivacySpec) -> Result<(), SpecError> {
-        let Some(least) = privacy.least_shares() else { return Ok(()) };
-        let updates = self.cohort.min_updates;
-        require(updates as u64 > least.get(), "cohort.min_updates", || {
-            format!(
-                "{updates}, with `privacy.least_shares` = {least}: masks make the promise hold against the coordinator, which \
-                 one of the workers may help; expected at least {}, and one more for each further one",
-                least.get().saturating_add(1)
-            )
-        })
-    }
+fn check_shares(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecError> {
+    let Some(least) = privacy.least_shares() else { return Ok(()) };
+    let updates = spec.cohort.min_updates;
+    require(updates as u64 > least.get(), "cohort.min_updates", || {
+        format!(
+            "{updates}, with `privacy.least_shares` = {least}: masks make the promise hold against the coordinator, which \
+             one of the workers may help; expected at least {}, and one more for each further one",
+            least.get().saturating_add(1)
+        )
+    })
 }
 
 #[cfg(test)]

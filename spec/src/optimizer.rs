@@ -9,9 +9,9 @@
 use super::{ClipMode, RunSpec, SpecError, check::require};
 use algorithms::{
     Algorithm, LocalRun, Vectors,
-    fold::{Scale, UploadFacts},
+    fold::Scale,
     fresh_server,
-    local::{LocalPlan, Momentum, Update},
+    local::{Momentum, Update},
     own::{Over, Program},
 };
 use serde::{Deserialize, Serialize};
@@ -83,14 +83,14 @@ impl Optimizer {
         *self == Self::default()
     }
 
-    fn momentum(self) -> Option<Momentum> {
+    pub(super) fn momentum(self) -> Option<Momentum> {
         match self {
             Self::Sgd { momentum, nesterov } if momentum != 0.0 => Some(Momentum::new(momentum, nesterov)),
             _ => None,
         }
     }
 
-    fn update(self) -> Update {
+    pub(super) fn update(self) -> Update {
         match self {
             Self::Sgd { momentum: 0.0, .. } => Update::Sgd,
             Self::Sgd { momentum, nesterov: false } => Update::HeavyBall { momentum },
@@ -101,74 +101,54 @@ impl Optimizer {
     }
 }
 
-impl RunSpec {
-    /// The plan of a local run whose steps are the run's: its optimizer takes the place of plain SGD. What has a
-    /// step of its own keeps it.
-    #[must_use]
-    pub fn with_optimizer(&self, plan: LocalPlan) -> LocalPlan {
-        match plan.update {
-            Update::Sgd => LocalPlan { update: self.local.optimizer.update(), ..plan },
-            _ => plan,
+pub(super) fn check_keys(spec: &RunSpec) -> Result<(), SpecError> {
+    const KEY: &str = "local.optimizer";
+    let share = |value: f32| (0.0..1.0).contains(&value);
+    match spec.local.optimizer {
+        Optimizer::Sgd { momentum, nesterov } => {
+            require(share(momentum), KEY, || {
+                format!("`momentum` is {momentum}, expected at least 0 and below 1")
+            })?;
+            require(momentum > 0.0 || !nesterov, KEY, || "`nesterov` needs a `momentum` above 0".into())
+        }
+        Optimizer::Adam { beta1, beta2, epsilon } | Optimizer::AdamW { beta1, beta2, epsilon } => {
+            require(share(beta1) && share(beta2), KEY, || {
+                format!("`beta1` is {beta1} and `beta2` {beta2}, expected at least 0 and below 1")
+            })?;
+            require(epsilon.is_finite() && epsilon > 0.0, KEY, || {
+                format!("`epsilon` is {epsilon}, expected a number above 0")
+            })?;
+            require(spec.local.clip_mode == ClipMode::Clean, "local.clip_mode", || {
+                "`compat` is a way to write a step of SGD; expected `clean` with Adam".into()
+            })
         }
     }
+}
 
-    /// The scalars of an upload as folds divide by them: after steps with momentum those of plain steps that lead as far.
-    #[must_use]
-    pub fn fold_facts(&self, facts: UploadFacts) -> UploadFacts {
-        let momentum = self.local.optimizer.momentum();
-        let lr = momentum.map_or(facts.lr, |momentum| momentum.plain_lr(facts.steps, facts.lr));
-        UploadFacts { lr, ..facts }
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    if spec.local.optimizer.is_plain() {
+        return Ok(());
     }
+    // Formulas tell it themselves: what they multiply by the steps may be 0 before the first round.
+    let counts = spec.algorithm.program().is_some_and(|program| program.counts_steps());
+    let reason = needs_plain_steps(algorithm).or(counts.then_some(COUNTS));
+    let Some(reason) = reason else { return Ok(()) };
+    // A private run's sum is divided by steps that everybody knows to be plain.
+    let has_momentum = spec.local.optimizer.momentum().is_some() && spec.privacy.is_none();
+    if has_momentum && (own_takes_momentum(spec) || !counts && takes_momentum(algorithm)) {
+        return Ok(());
+    }
+    let kind = &spec.algorithm.kind;
+    let detail = format!("`{kind}` {reason}; leave the key out, or use a rule such as {WITH_ANY}");
+    Err(SpecError::new("local.optimizer", detail))
+}
 
-    pub(super) fn check_optimizer_keys(&self) -> Result<(), SpecError> {
-        const KEY: &str = "local.optimizer";
-        let share = |value: f32| (0.0..1.0).contains(&value);
-        match self.local.optimizer {
-            Optimizer::Sgd { momentum, nesterov } => {
-                require(share(momentum), KEY, || {
-                    format!("`momentum` is {momentum}, expected at least 0 and below 1")
-                })?;
-                require(momentum > 0.0 || !nesterov, KEY, || "`nesterov` needs a `momentum` above 0".into())
-            }
-            Optimizer::Adam { beta1, beta2, epsilon } | Optimizer::AdamW { beta1, beta2, epsilon } => {
-                require(share(beta1) && share(beta2), KEY, || {
-                    format!("`beta1` is {beta1} and `beta2` {beta2}, expected at least 0 and below 1")
-                })?;
-                require(epsilon.is_finite() && epsilon > 0.0, KEY, || {
-                    format!("`epsilon` is {epsilon}, expected a number above 0")
-                })?;
-                require(self.local.clip_mode == ClipMode::Clean, "local.clip_mode", || {
-                    "`compat` is a way to write a step of SGD; expected `clean` with Adam".into()
-                })
-            }
-        }
-    }
-
-    pub(super) fn check_optimizer(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        if self.local.optimizer.is_plain() {
-            return Ok(());
-        }
-        // Formulas tell it themselves: what they multiply by the steps may be 0 before the first round.
-        let counts = self.algorithm.program().is_some_and(|program| program.counts_steps());
-        let reason = needs_plain_steps(algorithm).or(counts.then_some(COUNTS));
-        let Some(reason) = reason else { return Ok(()) };
-        // A private run's sum is divided by steps that everybody knows to be plain.
-        let has_momentum = self.local.optimizer.momentum().is_some() && self.privacy.is_none();
-        if has_momentum && (self.own_takes_momentum() || !counts && takes_momentum(algorithm)) {
-            return Ok(());
-        }
-        let kind = &self.algorithm.kind;
-        let detail = format!("`{kind}` {reason}; leave the key out, or use a rule such as {WITH_ANY}");
-        Err(SpecError::new("local.optimizer", detail))
-    }
-
-    /// Whether the run's algorithm is one that somebody wrote for it and whose steps are plain: its formulas read the
-    /// steps' reach as `run.steps`, and only its folds count them.
-    fn own_takes_momentum(&self) -> bool {
-        let counts = |program: &Program| program.folds.iter().any(|mean| mean.over == Over::Steps);
-        let is_plain = |program: &Program| program.step.is_none() && program.shown().next().is_none();
-        self.algorithm.program().is_some_and(|program| is_plain(&program) && !counts(&program))
-    }
+/// Whether the run's algorithm is one that somebody wrote for it and whose steps are plain: its formulas read the
+/// steps' reach as `run.steps`, and only its folds count them.
+fn own_takes_momentum(spec: &RunSpec) -> bool {
+    let counts = |program: &Program| program.folds.iter().any(|mean| mean.over == Over::Steps);
+    let is_plain = |program: &Program| program.step.is_none() && program.shown().next().is_none();
+    spec.algorithm.program().is_some_and(|program| is_plain(&program) && !counts(&program))
 }
 
 /// Whether a rule counts a worker's steps by their reach: then it does not care how many there were, and takes the
@@ -214,6 +194,7 @@ fn needs_plain_steps(algorithm: &dyn Algorithm) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use algorithms::{fold::UploadFacts, local::LocalPlan};
 
     const GOOD: &str = "name='o'\nrounds=2\nmodel={kind='linear'}\ndata={name='d'}\n";
 

@@ -73,94 +73,46 @@ impl PersonalSpec {
     }
 }
 
-impl RunSpec {
-    /// Whether each worker has a model of its own beside, or in parts of, the shared one.
-    pub fn has_personal_models(&self, algorithm: &dyn Algorithm) -> bool {
-        algorithm.effort().is_some() || self.keeps_parts()
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    if let ModelSpec::Prompted { padding, base } = &spec.model {
+        require((1..=64).contains(padding), "model.padding", || "expected 1 to 64".into())?;
+        let nested = matches!(**base, ModelSpec::Prompted { .. });
+        require(!nested, "model.base", || "a prompted model of a prompted one".into())?;
     }
+    let local = spec.privacy.is_some() && !spec.has_central_noise();
+    let personal = spec.has_personal_models(algorithm);
+    require(!(local && personal), "privacy.mechanism", || {
+        let whose = if spec.personal.is_some() { "[personal]" } else { &spec.algorithm.kind };
+        format!(
+            "what workers pay for does not cover the personal models of `{whose}`; use a mechanism of the \
+             coordinator, or leave them out"
+        )
+    })?;
+    let Some(own) = &spec.personal else { return Ok(()) };
+    let alone = own.epochs.is_none() && own.steps.is_none() && own.lr.is_none() && own.momentum == 0.0;
+    require(alone || own.order == Order::Alternate, "personal.order", || {
+        "`epochs`, `steps`, `lr` and `momentum` are for `order = \"alternate\"`".into()
+    })?;
+    let counted = |count: Option<u32>| count.is_none_or(|count| count >= 1);
+    require(counted(own.epochs) && counted(own.steps), "personal.steps", || "expected at least 1".into())?;
+    require(own.lr.is_none_or(|lr| lr.is_finite() && lr > 0.0), "personal.lr", || {
+        "expected a number above 0".into()
+    })?;
+    require((0.0..1.0).contains(&own.momentum), "personal.momentum", || "expected in [0, 1)".into())?;
+    check_shared_parts(spec, algorithm)
+}
 
-    /// Whether parts of the model are each worker's own.
-    pub fn keeps_parts(&self) -> bool {
-        self.personal.as_ref().is_some_and(|own| !own.tensors.is_empty())
+fn check_shared_parts(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let kind = &spec.algorithm.kind;
+    let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
+    if let Some((_, why)) = SENSELESS.iter().find(|(name, _)| name == kind || base == Some(*name)) {
+        return Err(SpecError::new("algorithm.kind", format!("`{kind}` cannot keep parts personal: {why}")));
     }
-
-    /// Parts of a model of these tensors (name and dimensions), and of its buffers, that are a worker's own.
-    ///
-    /// # Errors
-    /// If a pattern matches none.
-    pub fn own(&self, tensors: &[(String, Vec<usize>)]) -> Result<Option<Own>, SpecError> {
-        let Some(personal) = &self.personal else { return Ok(None) };
-        let length =
-            |(name, dimensions): &(String, Vec<usize>)| (name.clone(), dimensions.iter().product::<usize>());
-        let tensors: Vec<_> = tensors.iter().map(length).collect();
-        Own::with_buffers(&personal.tensors, &tensors, &self.buffers().collect::<Vec<_>>())
-            .map_err(|error| SpecError::new("personal.tensors", error.to_string()))
-    }
-
-    /// The personal tensors' part of a round that comes before the shared one, if there is one.
-    pub fn first_part(&self) -> Option<&PersonalSpec> {
-        self.personal.as_ref().filter(|own| own.order == Order::Alternate && !own.tensors.is_empty())
-    }
-
-    /// A personal run's part of the specification: its length in the place of the shared one's.
-    #[must_use]
-    pub fn for_effort(&self, effort: &Effort) -> Self {
-        let mut spec = self.clone();
-        if let Some(epochs) = effort.epochs {
-            (spec.local.epochs, spec.local.steps) = (epochs, None);
-        }
-        if effort.steps.is_some() {
-            spec.local.steps = effort.steps;
-        }
-        spec
-    }
-
-    pub(super) fn check_personal(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        if let ModelSpec::Prompted { padding, base } = &self.model {
-            require((1..=64).contains(padding), "model.padding", || "expected 1 to 64".into())?;
-            let nested = matches!(**base, ModelSpec::Prompted { .. });
-            require(!nested, "model.base", || "a prompted model of a prompted one".into())?;
-        }
-        let local = self.privacy.is_some() && !self.has_central_noise();
-        let personal = self.has_personal_models(algorithm);
-        require(!(local && personal), "privacy.mechanism", || {
-            let whose = if self.personal.is_some() { "[personal]" } else { &self.algorithm.kind };
-            format!(
-                "what workers pay for does not cover the personal models of `{whose}`; use a mechanism of the \
-                 coordinator, or leave them out"
-            )
-        })?;
-        let Some(own) = &self.personal else { return Ok(()) };
-        let alone = own.epochs.is_none() && own.steps.is_none() && own.lr.is_none() && own.momentum == 0.0;
-        require(alone || own.order == Order::Alternate, "personal.order", || {
-            "`epochs`, `steps`, `lr` and `momentum` are for `order = \"alternate\"`".into()
-        })?;
-        let counted = |count: Option<u32>| count.is_none_or(|count| count >= 1);
-        require(counted(own.epochs) && counted(own.steps), "personal.steps", || {
-            "expected at least 1".into()
-        })?;
-        require(own.lr.is_none_or(|lr| lr.is_finite() && lr > 0.0), "personal.lr", || {
-            "expected a number above 0".into()
-        })?;
-        require((0.0..1.0).contains(&own.momentum), "personal.momentum", || "expected in [0, 1)".into())?;
-        self.check_shared_parts(algorithm)
-    }
-
-    fn check_shared_parts(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let kind = &self.algorithm.kind;
-        let base = self.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-        if let Some((_, why)) = SENSELESS.iter().find(|(name, _)| name == kind || base == Some(*name)) {
-            return Err(SpecError::new(
-                "algorithm.kind",
-                format!("`{kind}` cannot keep parts personal: {why}"),
-            ));
-        }
-        require(algorithm.effort().is_none(), "personal", || {
-            format!(
-                "`{kind}` has personal models of its own (`{PERSONAL}` in the client state); remove the section"
-            )
-        })
-    }
+    require(algorithm.effort().is_none(), "personal", || {
+        format!(
+            "`{kind}` has personal models of its own (`{PERSONAL}` in the client state); remove the section"
+        )
+    })
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! The run file decides for all sites, in so many words or by a metric that only numbers have.
 
-use super::{DataSpec, ModelSpec, RunSpec, SpecError, check::require, schema::Schema};
+use super::{RunSpec, SpecError, check::require, schema::Schema};
 use serde::{Deserialize, Serialize};
 
 /// Metrics of built-in models that predict a number.
@@ -18,31 +18,18 @@ pub enum Predicts {
     Number,
 }
 
-impl RunSpec {
-    /// The section `[data]`, with what the rest of the file says of the column to predict.
-    pub fn data_to_read(&self) -> DataSpec {
-        let judged = self.evaluation.best.as_ref().map(|best| best.metric.as_str());
-        let is_built_in = !matches!(self.model, ModelSpec::External(_));
-        let is_number = is_built_in && judged.is_some_and(|metric| OF_NUMBERS.contains(&metric));
-        let predicts = self.data.predicts.or(is_number.then_some(Predicts::Number));
-        DataSpec { predicts, ..self.data.clone() }
-    }
-
-    /// Refuses a schema that says something else.
-    pub(super) fn check_predicts(&self) -> Result<(), SpecError> {
-        let (Some(predicts), Some(schema)) = (self.data.predicts, &self.data.schema) else { return Ok(()) };
-        let (said, found) = match (predicts, schema.quantity().is_some()) {
-            (Predicts::Number, false) => ("a number", "classes"),
-            (Predicts::Classes, true) => ("classes", "a number"),
-            _ => return Ok(()),
-        };
-        let column = Schema::predicts(schema);
-        require(false, "data.predicts", || {
-            format!(
-                "the run is to predict {said}, but the data have {found} in `{column}`; correct one of them"
-            )
-        })
-    }
+/// Refuses a schema that says something else.
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let (Some(predicts), Some(schema)) = (spec.data.predicts, &spec.data.schema) else { return Ok(()) };
+    let (said, found) = match (predicts, schema.quantity().is_some()) {
+        (Predicts::Number, false) => ("a number", "classes"),
+        (Predicts::Classes, true) => ("classes", "a number"),
+        _ => return Ok(()),
+    };
+    let column = Schema::predicts(schema);
+    require(false, "data.predicts", || {
+        format!("the run is to predict {said}, but the data have {found} in `{column}`; correct one of them")
+    })
 }
 
 #[cfg(test)]

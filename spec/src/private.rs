@@ -4,196 +4,141 @@
 //! The mean of a private run is divided by `cohort.population`, which is declared rather than counted at
 //! submission: so ε, noise and model follow from the file alone, in a simulation too.
 
-use super::{ModelSpec, RunSpec, SpecError, check::require};
+use super::{ModelSpec, RunSpec, SpecError, check::require, shares};
 use algorithms::{Algorithm, fold::Scale, local::Probe};
-use privacy::{Adjacency, PrivacySpec, RunFacts, Sampling, spec::MechanismKind};
-use std::{num::NonZeroU64, sync::Arc};
+use privacy::{Adjacency, PrivacySpec, Sampling, spec::MechanismKind};
+use std::sync::Arc;
 
 /// Rules whose uploads lose their sense under noise, and why.
 const SENSELESS: [(&str, &str); 1] = [("fedlada", "it uploads second moments, which noise makes negative")];
 
-impl RunSpec {
-    /// Whether the coordinator clips, sums and adds noise.
-    pub fn has_central_noise(&self) -> bool {
-        use MechanismKind as Kind;
-        self.privacy.as_ref().is_some_and(|privacy| {
-            matches!(
-                privacy.mechanism(),
-                Kind::CentralGaussian | Kind::CentralDiscreteGaussian | Kind::DpFtrl
-            )
-        })
-    }
-
-    /// Whether each worker adds the noise itself, before anything leaves it.
-    pub fn has_local_noise(&self) -> bool {
-        self.privacy.as_ref().is_some_and(|privacy| privacy.mechanism().is_local())
-    }
-
-    /// The probability with which each client is drawn in secret, if the guarantee counts on it.
-    pub fn secret_rate(&self) -> Option<f64> {
-        match self.privacy.as_ref().filter(|_| self.has_central_noise())?.sampling() {
-            Sampling::Poisson { rate } => Some(rate.get()),
-            _ => None,
-        }
-    }
-
-    /// The fixed denominator of a private mean: the number of clients that a round expects, `q·N`.
-    pub fn expected_clients(&self) -> f64 {
-        let population = self.cohort.population.unwrap_or(1) as f64;
-        let share = self.secret_rate().or(self.cohort.fraction);
-        match self.cohort.size {
-            Some(size) => size as f64,
-            None => population * share.unwrap_or(1.0),
-        }
-    }
-
-    /// Facts that the plan of a private run depends on, for a model of `length` scalars.
-    pub fn privacy_facts(&self, algorithm: &dyn Algorithm, length: usize) -> RunFacts {
-        let whole = |number: u64| NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN);
-        let steps = self.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd);
-        // The clip acts on a gradient, or on all that is uploaded.
-        let parameters = if steps {
-            length as u64
-        } else {
-            algorithm.upload(length).iter().map(|(_, length)| *length as u64).sum()
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let population = spec.cohort.population;
+    let Some(privacy) = &spec.privacy else {
+        return require(population.is_none(), "cohort.population", || {
+            "only a private run (one with a `[privacy]` section) divides by it".into()
+        });
+    };
+    require(!spec.evaluation.federated, "evaluation.federated", || {
+        "workers' scores are not paid for from the privacy budget; expected `false` in a private run".into()
+    })?;
+    check_weighting(spec)?;
+    if spec.has_local_noise() {
+        require(population.is_none(), "cohort.population", || {
+            "where workers add the noise, a mean is divided by the updates that came; leave the key out"
+                .into()
+        })?;
+        return match privacy.mechanism() {
+            MechanismKind::DpSgd => check_steps(spec, privacy, algorithm),
+            _ => check_rule(spec, algorithm),
         };
-        RunFacts {
-            rounds: whole(self.rounds),
-            parameters: whole(parameters),
-            clients: whole(self.expected_clients().round() as u64),
-            local_steps: whole(self.local.steps.unwrap_or(1).into()),
-        }
     }
+    require(population.is_some_and(|n| (1..=1_000_000_000).contains(&n)), "cohort.population", || {
+        "expected the number of clients of the federation, 1 to 1,000,000,000: a private mean is divided by \
+         a number that is fixed before the run"
+            .into()
+    })?;
+    check_mechanism(spec, privacy)?;
+    check_rule(spec, algorithm)
+}
 
-    pub(super) fn check_privacy(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let population = self.cohort.population;
-        let Some(privacy) = &self.privacy else {
-            return require(population.is_none(), "cohort.population", || {
-                "only a private run (one with a `[privacy]` section) divides by it".into()
-            });
-        };
-        require(!self.evaluation.federated, "evaluation.federated", || {
-            "workers' scores are not paid for from the privacy budget; expected `false` in a private run"
-                .into()
-        })?;
-        self.check_weighting()?;
-        if self.has_local_noise() {
-            require(population.is_none(), "cohort.population", || {
-                "where workers add the noise, a mean is divided by the updates that came; leave the key out"
-                    .into()
-            })?;
-            return match privacy.mechanism() {
-                MechanismKind::DpSgd => self.check_steps(privacy, algorithm),
-                _ => self.check_rule(algorithm),
-            };
-        }
-        require(population.is_some_and(|n| (1..=1_000_000_000).contains(&n)), "cohort.population", || {
-            "expected the number of clients of the federation, 1 to 1,000,000,000: a private mean is divided by \
-             a number that is fixed before the run"
-                .into()
-        })?;
-        self.check_mechanism(privacy)?;
-        self.check_rule(algorithm)
-    }
+/// Refuses runs that use a worker's records outside the steps of DP-SGD.
+fn check_steps(spec: &RunSpec, privacy: &PrivacySpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let kind = &spec.algorithm.kind;
+    let drawn = matches!(privacy.sampling(), Sampling::Poisson { .. } | Sampling::Everyone);
+    require(drawn, "privacy.sampling", || {
+        "workers draw the records of a step by `poisson` or take `everyone`".into()
+    })?;
+    require(privacy.adjacency() != Adjacency::AddRemove, "privacy.adjacency", || {
+        "a step is divided by the number of a worker's records, which is therefore taken as known: \
+         `zero_out` or `replace_one`"
+            .into()
+    })?;
+    require(spec.local.steps.is_some(), "local.steps", || {
+        "`dp_sgd` pays by the step: expected `steps`".into()
+    })?;
+    require(!spec.data.augment, "data.augment", || {
+        "the draws of one record would change with the records before it; expected `false` with `dp_sgd`"
+            .into()
+    })?;
+    require(!matches!(spec.model, ModelSpec::Flat { .. }), "model.kind", || {
+        "`flat` has no gradient that `dp_sgd` could clip".into()
+    })?;
+    // Demands of a rule on a worker show in a plan; one made of zeros has the shape of all.
+    let down = algorithms::fresh_server(algorithm, Arc::new(vec![0.0]));
+    let plan = algorithm.plan(&down, &algorithms::Vectors::new());
+    require(matches!(plan.probe, Probe::Here | Probe::Fixed(_)), "algorithm.kind", || {
+        format!(
+            "`{kind}` takes two gradients of the same records in a step, of which `dp_sgd` pays for one; use a \
+             rule with one, such as `fedavg`, `fedprox`, `scaffold`, `feddyn` or `fedlesam`"
+        )
+    })?;
+    require(!plan.start_loss, "algorithm.kind", || {
+        format!("`{kind}` uploads the loss of its records, which `dp_sgd` does not pay for")
+    })
+}
 
-    /// Refuses runs that use a worker's records outside the steps of DP-SGD.
-    fn check_steps(&self, privacy: &PrivacySpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let kind = &self.algorithm.kind;
-        let drawn = matches!(privacy.sampling(), Sampling::Poisson { .. } | Sampling::Everyone);
-        require(drawn, "privacy.sampling", || {
-            "workers draw the records of a step by `poisson` or take `everyone`".into()
-        })?;
-        require(privacy.adjacency() != Adjacency::AddRemove, "privacy.adjacency", || {
-            "a step is divided by the number of a worker's records, which is therefore taken as known: \
-             `zero_out` or `replace_one`"
-                .into()
-        })?;
-        require(self.local.steps.is_some(), "local.steps", || {
-            "`dp_sgd` pays by the step: expected `steps`".into()
-        })?;
-        require(!self.data.augment, "data.augment", || {
-            "the draws of one record would change with the records before it; expected `false` with `dp_sgd`"
-                .into()
-        })?;
-        require(!matches!(self.model, ModelSpec::Flat { .. }), "model.kind", || {
-            "`flat` has no gradient that `dp_sgd` could clip".into()
-        })?;
-        // Demands of a rule on a worker show in a plan; one made of zeros has the shape of all.
-        let down = algorithms::fresh_server(algorithm, Arc::new(vec![0.0]));
-        let plan = algorithm.plan(&down, &algorithms::Vectors::new());
-        require(matches!(plan.probe, Probe::Here | Probe::Fixed(_)), "algorithm.kind", || {
-            format!(
-                "`{kind}` takes two gradients of the same records in a step, of which `dp_sgd` pays for one; use a \
-                 rule with one, such as `fedavg`, `fedprox`, `scaffold`, `feddyn` or `fedlesam`"
-            )
-        })?;
-        require(!plan.start_loss, "algorithm.kind", || {
-            format!("`{kind}` uploads the loss of its records, which `dp_sgd` does not pay for")
-        })
-    }
+fn check_weighting(spec: &RunSpec) -> Result<(), SpecError> {
+    let by_examples = spec.algorithm.params.get("weighting").and_then(serde_json::Value::as_str);
+    require(by_examples != Some("examples"), "algorithm.weighting", || {
+        "a private mean weighs all clients alike; expected `uniform`".into()
+    })
+}
 
-    fn check_weighting(&self) -> Result<(), SpecError> {
-        let by_examples = self.algorithm.params.get("weighting").and_then(serde_json::Value::as_str);
-        require(by_examples != Some("examples"), "algorithm.weighting", || {
-            "a private mean weighs all clients alike; expected `uniform`".into()
-        })
+fn check_mechanism(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecError> {
+    shares::check(spec, privacy)?;
+    let sampling = privacy.sampling();
+    let drawn = matches!(sampling, Sampling::Poisson { .. });
+    require(drawn || sampling == Sampling::Everyone, "privacy.sampling", || {
+        "the coordinator draws by `poisson` or takes `everyone`; fixed sizes are accounted for by \
+         `starling privacy`, but not drawn"
+            .into()
+    })?;
+    if spec.secret_rate().is_none() {
+        return Ok(());
     }
+    let cohort = &spec.cohort;
+    require(cohort.fraction.is_none() && cohort.size.is_none(), "cohort", || {
+        "`privacy.sampling` draws the cohort; leave `fraction` and `size` out".into()
+    })?;
+    require(cohort.min_updates == 1, "cohort.min_updates", || {
+        "a round whose cohort is drawn in secret closes with whatever arrives, or the draw would be \
+         changed by who is there; leave the key out"
+            .into()
+    })
+}
 
-    fn check_mechanism(&self, privacy: &PrivacySpec) -> Result<(), SpecError> {
-        self.check_shares(privacy)?;
-        let sampling = privacy.sampling();
-        let drawn = matches!(sampling, Sampling::Poisson { .. });
-        require(drawn || sampling == Sampling::Everyone, "privacy.sampling", || {
-            "the coordinator draws by `poisson` or takes `everyone`; fixed sizes are accounted for by \
-             `starling privacy`, but not drawn"
-                .into()
-        })?;
-        if self.secret_rate().is_none() {
-            return Ok(());
-        }
-        let cohort = &self.cohort;
-        require(cohort.fraction.is_none() && cohort.size.is_none(), "cohort", || {
-            "`privacy.sampling` draws the cohort; leave `fraction` and `size` out".into()
-        })?;
-        require(cohort.min_updates == 1, "cohort.min_updates", || {
-            "a round whose cohort is drawn in secret closes with whatever arrives, or the draw would be \
-             changed by who is there; leave the key out"
-                .into()
-        })
+fn check_rule(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let kind = &spec.algorithm.kind;
+    let refuse =
+        |why: &str| Err(SpecError::new("algorithm.kind", format!("`{kind}` cannot be private: {why}")));
+    let base = spec.algorithm.params.get("base").and_then(serde_json::Value::as_str);
+    if let Some((_, why)) = SENSELESS.iter().find(|(name, _)| name == kind || base == Some(*name)) {
+        return refuse(why);
     }
-
-    fn check_rule(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let kind = &self.algorithm.kind;
-        let refuse =
-            |why: &str| Err(SpecError::new("algorithm.kind", format!("`{kind}` cannot be private: {why}")));
-        let base = self.algorithm.params.get("base").and_then(serde_json::Value::as_str);
-        if let Some((_, why)) = SENSELESS.iter().find(|(name, _)| name == kind || base == Some(*name)) {
-            return refuse(why);
-        }
-        if !algorithm.mirrored().is_empty() {
-            return refuse(
-                "the server must know the exact mean of its clients' states, which clipping and noise would \
-                 break for ever",
-            );
-        }
-        // In an upload for a model of two scalars, a vector of another length is a scalar.
-        if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
-            return refuse(&format!(
-                "it uploads the scalar `{name}`, which noise on the scale of the norm drowns"
-            ));
-        }
-        require(!(algorithm.needs_everyone() && self.secret_rate().is_some()), "algorithm.kind", || {
-            format!("`{kind}` needs every worker in every round, and `privacy.sampling` draws some")
-        })?;
-        let folds = algorithm.folds();
-        let by_steps = folds.iter().any(|fold| fold.scale != Scale::One);
-        require(!by_steps || self.local.steps.is_some(), "local.steps", || {
-            format!(
-                "`{kind}` divides by the number of steps, which must be the same for all clients: expected `steps`"
-            )
-        })?;
-        Ok(())
+    if !algorithm.mirrored().is_empty() {
+        return refuse(
+            "the server must know the exact mean of its clients' states, which clipping and noise would \
+             break for ever",
+        );
     }
+    // In an upload for a model of two scalars, a vector of another length is a scalar.
+    if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
+        return refuse(&format!(
+            "it uploads the scalar `{name}`, which noise on the scale of the norm drowns"
+        ));
+    }
+    require(!(algorithm.needs_everyone() && spec.secret_rate().is_some()), "algorithm.kind", || {
+        format!("`{kind}` needs every worker in every round, and `privacy.sampling` draws some")
+    })?;
+    let folds = algorithm.folds();
+    let by_steps = folds.iter().any(|fold| fold.scale != Scale::One);
+    require(!by_steps || spec.local.steps.is_some(), "local.steps", || {
+        format!(
+            "`{kind}` divides by the number of steps, which must be the same for all clients: expected `steps`"
+        )
+    })?;
+    Ok(())
 }
 
 #[cfg(test)]

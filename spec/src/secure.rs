@@ -3,14 +3,14 @@
 //! Whatever needs a single update is refused here by name. What the workers' owners demand stands in their own
 //! configuration, since a run file comes from somebody whom they need not trust.
 
-use super::{CompressionSpec, Mode, RunSpec, SpecError, check::require};
+use super::{Mode, RunSpec, SpecError, check::require, masked_noise};
 use algorithms::{
     Algorithm,
     cohort::draw::Sampler,
     combine::Combiner,
-    compress::{Compressor, Packing, packing_seed, vector_seed},
+    compress::Compressor,
     fold::{self, ELEMENT_MAX, Weighting},
-    ring::{self, Bounds, NARROW_WEIGHT_MAX, Ring},
+    ring::NARROW_WEIGHT_MAX,
 };
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub const MEMBERS_MAX: usize = fold::UPLOADS_MAX;
 /// Workers of which a round waits for at least so many, unless the run file has another number: with fewer, each can
 /// tell the other's update from the model.
-const MEMBERS: usize = 3;
+pub(super) const MEMBERS: usize = 3;
 
 /// How updates are masked.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -41,181 +41,114 @@ impl Default for SecureSpec {
     }
 }
 
-impl RunSpec {
-    /// Fewest updates with which a round is committed. A sum of two is for those who ask for two, and none for one.
-    pub fn least_updates(&self) -> usize {
-        let cohort = &self.cohort;
-        if self.secure.is_none() {
-            return cohort.min_updates;
-        }
-        let is_pair = cohort.size == Some(2) || cohort.min_workers.max(cohort.min_updates) == 2;
-        if is_pair { 2 } else { cohort.min_updates.max(MEMBERS) }
+/// Refuses what goes with a coordinator that sees single updates, and with no other.
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let Some(secure) = spec.secure else { return Ok(()) };
+    check_bits(spec, secure, algorithm)?;
+    let kind = &spec.algorithm.kind;
+    require(algorithm.recalled().is_empty(), "algorithm.kind", || {
+        format!(
+            "`{kind}` sends each worker vectors of its own, and with [secure] all must train on the same: else one \
+             worker's update could be read out of the sum"
+        )
+    })?;
+    check_cohort(spec)?;
+    for (is_there, key, why) in exposing(spec) {
+        require(!is_there, key, || format!("{why}; remove it, or remove [secure]"))?;
     }
+    masked_noise::check(spec)
+}
 
-    /// Advice to whoever submits a run that is meant for two or three workers.
-    pub fn few_workers(&self) -> Option<&'static str> {
-        self.secure?;
-        match self.cohort.size.unwrap_or(self.cohort.min_workers).max(self.least_updates()) {
-            2 => Some(
-                "two workers: each can tell the other's update from the model, and three or more hide it. If that will \
-                 do, both owners write `least = 2` under [secure] in their workers' configuration",
-            ),
-            3 => Some("with three workers every round needs all of them; from four on, one may be away"),
-            _ => None,
-        }
-    }
-
-    /// Whether masked updates are integers of 32 bits, and not of 64.
-    pub fn has_narrow_sums(&self) -> bool {
-        self.secure.is_some_and(|secure| secure.bits == 32)
-    }
-
-    /// Rule by which updates become integers in a round with so many members. Noise shares are integers already.
-    pub fn ring(&self, members: usize) -> Ring {
-        match self.secure {
-            Some(SecureSpec { range: Some(range), weight, .. }) => {
-                Ring::Narrow(Bounds { members, range, weight: weight.unwrap_or(1) })
-            }
-            _ => Ring::Wide,
-        }
-    }
-
-    /// Number of integers in a masked update, for a model of `length` scalars.
-    pub fn ring_length(&self, algorithm: &dyn Algorithm, length: usize) -> usize {
-        let summed = self.summed(algorithm, length);
-        if self.has_private_sum() {
-            return summed.iter().map(|(_, length)| length).sum();
-        }
-        ring::length(&self.folds(algorithm), &summed)
-    }
-
-    /// Names and lengths of the vectors that masked updates are the integers of.
-    pub fn summed(&self, algorithm: &dyn Algorithm, length: usize) -> Vec<(&'static str, usize)> {
-        let packing = self.common_packing(algorithm, length);
-        packing.map_or_else(|| self.upload(algorithm, length), |packing| packing.left())
-    }
-
-    /// How masked updates are made smaller, if they are: all workers of a round keep the same places.
-    pub fn common_packing(&self, algorithm: &dyn Algorithm, length: usize) -> Option<Packing> {
-        let CompressionSpec { compressor, feedback } = self.compression.filter(|_| self.secure.is_some())?;
-        // Tensors matter to other compressors only, and the keys were checked.
-        Packing::for_uploads(compressor, feedback, algorithm.upload(length), &[vec![length]]).ok()
-    }
-
-    /// Places that were kept of a vector of masked updates in a round, and its length; `None` if all of it was.
-    pub fn common_places(&self, packing: &Packing, round: u64, vector: &str) -> Option<(Vec<usize>, usize)> {
-        packing.places(vector, vector_seed(packing_seed(self.seed, ""), round, vector))
-    }
-
-    /// Refuses what goes with a coordinator that sees single updates, and with no other.
-    pub(super) fn check_secure(&self, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let Some(secure) = self.secure else { return Ok(()) };
-        self.check_bits(secure, algorithm)?;
-        let kind = &self.algorithm.kind;
-        require(algorithm.recalled().is_empty(), "algorithm.kind", || {
-            format!(
-                "`{kind}` sends each worker vectors of its own, and with [secure] all must train on the same: else one \
-                 worker's update could be read out of the sum"
-            )
-        })?;
-        self.check_secure_cohort()?;
-        for (is_there, key, why) in self.exposing() {
-            require(!is_there, key, || format!("{why}; remove it, or remove [secure]"))?;
-        }
-        self.check_masked_noise()
-    }
-
-    /// Refuses integers of 32 bits whose sum might not fit.
-    fn check_bits(&self, secure: SecureSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
-        let SecureSpec { bits, range, weight } = secure;
-        require(matches!(bits, 32 | 64), "secure.bits", || format!("{bits}, expected 64 or 32"))?;
-        let is_bounded = bits == 32 && !self.has_shares();
-        for (key, is_there) in [("secure.range", range.is_some()), ("secure.weight", weight.is_some())] {
-            require(is_bounded || !is_there, key, || {
-                "64 bits and noise shares need no such bound; it belongs to `bits = 32` without noise shares; remove it"
-                    .into()
-            })?;
-        }
-        if !is_bounded {
-            return Ok(());
-        }
-        require(!self.has_central_noise(), "secure.bits", || {
-            "sums to which the coordinator adds noise do not fit into 32 bits; expected 64, or leave the key out"
+/// Refuses integers of 32 bits whose sum might not fit.
+fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let SecureSpec { bits, range, weight } = secure;
+    require(matches!(bits, 32 | 64), "secure.bits", || format!("{bits}, expected 64 or 32"))?;
+    let is_bounded = bits == 32 && !spec.has_shares();
+    for (key, is_there) in [("secure.range", range.is_some()), ("secure.weight", weight.is_some())] {
+        require(is_bounded || !is_there, key, || {
+            "64 bits and noise shares need no such bound; it belongs to `bits = 32` without noise shares; remove it"
                 .into()
         })?;
-        require(range.is_some_and(|range| (1e-6..=ELEMENT_MAX).contains(&range)), "secure.range", || {
-            format!(
-                "{}, expected the largest change of a parameter that a worker uploads, from 0.000001 to {ELEMENT_MAX}: \
-                 `bits = 32` makes integers as fine as it allows; try 1.0",
-                range.map_or("missing".to_owned(), |range| range.to_string())
-            )
-        })?;
-        let counts_examples = self.folds(algorithm).iter().any(|fold| fold.weighting == Weighting::Examples);
-        let is_weight = |weight: u64| (1..=NARROW_WEIGHT_MAX).contains(&weight);
-        require(weight.map_or(!counts_examples, is_weight), "secure.weight", || {
-            format!(
-                "{}, expected the number of training examples of the largest worker, from 1 to {NARROW_WEIGHT_MAX}: who has \
-                 more counts as one with so many",
-                weight.map_or("missing".to_owned(), |weight| weight.to_string())
-            )
-        })
     }
+    if !is_bounded {
+        return Ok(());
+    }
+    require(!spec.has_central_noise(), "secure.bits", || {
+        "sums to which the coordinator adds noise do not fit into 32 bits; expected 64, or leave the key out"
+            .into()
+    })?;
+    require(range.is_some_and(|range| (1e-6..=ELEMENT_MAX).contains(&range)), "secure.range", || {
+        format!(
+            "{}, expected the largest change of a parameter that a worker uploads, from 0.000001 to {ELEMENT_MAX}: \
+             `bits = 32` makes integers as fine as it allows; try 1.0",
+            range.map_or("missing".to_owned(), |range| range.to_string())
+        )
+    })?;
+    let counts_examples = spec.folds(algorithm).iter().any(|fold| fold.weighting == Weighting::Examples);
+    let is_weight = |weight: u64| (1..=NARROW_WEIGHT_MAX).contains(&weight);
+    require(weight.map_or(!counts_examples, is_weight), "secure.weight", || {
+        format!(
+            "{}, expected the number of training examples of the largest worker, from 1 to {NARROW_WEIGHT_MAX}: who has \
+             more counts as one with so many",
+            weight.map_or("missing".to_owned(), |weight| weight.to_string())
+        )
+    })
+}
 
-    fn check_secure_cohort(&self) -> Result<(), SpecError> {
-        let cohort = &self.cohort;
-        require(matches!(cohort.sampler, None | Some(Sampler::Uniform {})), "cohort.sampler", || {
-            "with [secure] the coordinator knows no worker's loss or size, and nobody is drawn twice; leave the key \
-             out to draw uniformly"
-                .into()
-        })?;
-        require(cohort.size.is_none_or(|size| size >= 2), "cohort.size", || {
-            "with [secure] a round has at least 2 workers: the sum of one is its update".into()
-        })
-    }
+fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
+    let cohort = &spec.cohort;
+    require(matches!(cohort.sampler, None | Some(Sampler::Uniform {})), "cohort.sampler", || {
+        "with [secure] the coordinator knows no worker's loss or size, and nobody is drawn twice; leave the key \
+         out to draw uniformly"
+            .into()
+    })?;
+    require(cohort.size.is_none_or(|size| size >= 2), "cohort.size", || {
+        "with [secure] a round has at least 2 workers: the sum of one is its update".into()
+    })
+}
 
-    /// Sections and keys that need a single update, or would tell one.
-    fn exposing(&self) -> [(bool, &'static str, &'static str); 7] {
-        let means = matches!(self.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
-        let evaluation = &self.evaluation;
-        [
-            (!means, "combiner", "it must see single updates, and [secure] hides them"),
-            (self.asynchronous.is_some(), "async", "a buffer of few updates is no crowd to hide in"),
-            (
-                evaluation.federated || evaluation.details,
-                "evaluation.federated",
-                "workers would tell their scores one by one, and [secure] hides what a single worker has learned",
-            ),
-            (
-                self.compression
-                    .is_some_and(|compression| !matches!(compression.compressor, Compressor::RandomK { .. })),
-                "compression",
-                "of compressed updates only those of `random-k` can be added up while they are masked, and \
-                 `secure.bits` = 32 halves any",
-            ),
-            (
-                self.compression.is_some() && self.personal.is_some(),
-                "compression",
-                "masks lie on whole models, of which [personal] keeps a part back",
-            ),
-            (
-                self.vetting.max_norm.is_some(),
-                "vetting.max_norm",
-                "nobody but the worker can measure a masked update",
-            ),
-            (
-                self.history.is_some(),
-                "history",
-                "a run that is trained again without a worker shows that worker's updates, which [secure] hides",
-            ),
-        ]
-    }
+/// Sections and keys that need a single update, or would tell one.
+fn exposing(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
+    let means = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
+    let evaluation = &spec.evaluation;
+    [
+        (!means, "combiner", "it must see single updates, and [secure] hides them"),
+        (spec.asynchronous.is_some(), "async", "a buffer of few updates is no crowd to hide in"),
+        (
+            evaluation.federated || evaluation.details,
+            "evaluation.federated",
+            "workers would tell their scores one by one, and [secure] hides what a single worker has learned",
+        ),
+        (
+            spec.compression
+                .is_some_and(|compression| !matches!(compression.compressor, Compressor::RandomK { .. })),
+            "compression",
+            "of compressed updates only those of `random-k` can be added up while they are masked, and \
+             `secure.bits` = 32 halves any",
+        ),
+        (
+            spec.compression.is_some() && spec.personal.is_some(),
+            "compression",
+            "masks lie on whole models, of which [personal] keeps a part back",
+        ),
+        (
+            spec.vetting.max_norm.is_some(),
+            "vetting.max_norm",
+            "nobody but the worker can measure a masked update",
+        ),
+        (
+            spec.history.is_some(),
+            "history",
+            "a run that is trained again without a worker shows that worker's updates, which [secure] hides",
+        ),
+    ]
+}
 
-    /// Refuses a section that would promise peers something.
-    pub(super) fn check_secure_peers(&self) -> Result<(), SpecError> {
-        require(self.secure.is_none() || self.mode == Mode::Federated, "secure", || {
-            "peers see each other's models; the section belongs to federated runs".into()
-        })
-    }
+/// Refuses a section that would promise peers something.
+pub(super) fn check_peers(spec: &RunSpec) -> Result<(), SpecError> {
+    require(spec.secure.is_none() || spec.mode == Mode::Federated, "secure", || {
+        "peers see each other's models; the section belongs to federated runs".into()
+    })
 }
 
 #[cfg(test)]

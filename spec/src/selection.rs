@@ -4,7 +4,7 @@
 use super::{
     EvaluationSpec, Mode, ModelSpec, RunSpec, SpecError, check::require, nearest, predicts::OF_NUMBERS,
 };
-use algorithms::evaluation::{ACCURACY, Criteria, Criterion, LOSS, Patience, TRAIN_LOSS, is_metric_name};
+use algorithms::evaluation::{ACCURACY, Criterion, LOSS, Patience, TRAIN_LOSS, is_metric_name};
 use serde::{
     Deserialize, Deserializer,
     de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
@@ -40,95 +40,78 @@ pub(super) fn criterion<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Cri
     from.deserialize_any(Either)
 }
 
-impl RunSpec {
-    /// How the run's rounds are judged, if they are.
-    pub fn criteria(&self) -> Option<Criteria> {
-        let EvaluationSpec { best, stop, every, .. } = &self.evaluation;
-        let best = best.clone()?;
-        // Updates tell their loss in every round.
-        let every = if best.metric == TRAIN_LOSS { 1 } else { *every };
-        Some(Criteria { best, stop: *stop, every })
-    }
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let EvaluationSpec { federated, details, matched, .. } = spec.evaluation;
+    require(!details || federated, "evaluation.details", || {
+        "details are what workers tell of their own data; set `federated = true`, too".into()
+    })?;
+    require(!matched || federated, "evaluation.matched", || {
+        "it says on what workers evaluate; set `federated = true`, too".into()
+    })?;
+    check_best(spec)
+}
 
-    /// Whether the coordinator's own held-out set tells which round is the best.
-    pub fn is_judged_centrally(&self) -> bool {
-        let EvaluationSpec { best, federated, .. } = &self.evaluation;
-        best.as_ref().is_some_and(|best| best.metric != TRAIN_LOSS) && !federated
-    }
-
-    pub(super) fn check_evaluation(&self) -> Result<(), SpecError> {
-        let EvaluationSpec { federated, details, matched, .. } = self.evaluation;
-        require(!details || federated, "evaluation.details", || {
-            "details are what workers tell of their own data; set `federated = true`, too".into()
-        })?;
-        require(!matched || federated, "evaluation.matched", || {
-            "it says on what workers evaluate; set `federated = true`, too".into()
-        })?;
-        self.check_selection()
-    }
-
-    pub(super) fn check_selection(&self) -> Result<(), SpecError> {
-        let EvaluationSpec { best, stop, every, central, federated, .. } = &self.evaluation;
-        if let Some(Patience { after, by }) = stop {
-            require(best.is_some(), STOP, || {
-                "it waits for an improvement of `best`; give that, too, e.g. `best = { metric = \"loss\" }`"
-                    .into()
-            })?;
-            require((1..=1_000_000).contains(after), STOP, || {
-                format!("`after` is {after}, expected 1 to 1,000,000 evaluated rounds")
-            })?;
-            require(by.is_finite() && *by >= 0.0, STOP, || format!("`by` is {by}, expected at least 0"))?;
-        }
-        let Some(best) = best else { return Ok(()) };
-        require(self.mode == Mode::Federated, BEST, || {
-            "a coordinator keeps the best model of its rounds, and peers have none; the key belongs to federated runs"
+pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
+    let EvaluationSpec { best, stop, every, central, federated, .. } = &spec.evaluation;
+    if let Some(Patience { after, by }) = stop {
+        require(best.is_some(), STOP, || {
+            "it waits for an improvement of `best`; give that, too, e.g. `best = { metric = \"loss\" }`"
                 .into()
         })?;
-        let metric = best.metric.as_str();
-        require(is_metric_name(metric), BEST, || {
-            "`metric` has 1 to 64 letters, digits, `_`, `-`, `.` and `/`, e.g. `loss`".into()
+        require((1..=1_000_000).contains(after), STOP, || {
+            format!("`after` is {after}, expected 1 to 1,000,000 evaluated rounds")
         })?;
-        if metric == TRAIN_LOSS {
-            let told = self.privacy.as_ref().is_none_or(|privacy| privacy.metrics().is_some());
-            return require(told, BEST, || {
-                "`train_loss` is not paid for from the privacy budget; give `metrics` under `[privacy]`, or a metric of \
-                 the coordinator's own held-out set"
-                    .into()
-            });
-        }
-        self.check_measured(metric)?;
-        require(*every > 0, BEST, || "no round is evaluated; give `every` a value above 0".into())?;
-        require(*central || *federated, BEST, || {
-            if self.privacy.is_some() {
-                format!(
-                    "workers' scores are not paid for from the privacy budget; `{metric}` takes the coordinator's own \
-                     held-out set: `central = true`"
-                )
-            } else {
-                format!("nobody measures `{metric}`; set `central` or `federated` to `true`")
-            }
-        })
+        require(by.is_finite() && *by >= 0.0, STOP, || format!("`by` is {by}, expected at least 0"))?;
     }
-
-    /// Whether the run's model can measure that.
-    fn check_measured(&self, metric: &str) -> Result<(), SpecError> {
-        let known = [LOSS, ACCURACY, TRAIN_LOSS];
-        // Metrics of a model that predicts a number, which may follow from the workers' data only.
-        let may_be_number = self.data.schema.as_ref().is_none_or(|schema| schema.quantity().is_some());
-        match &self.model {
-            ModelSpec::External(_) => Ok(()),
-            ModelSpec::Flat { .. } => {
-                Err(SpecError::new(BEST, "a `flat` model has no loss and no accuracy; leave the key out"))
-            }
-            _ if may_be_number && OF_NUMBERS.contains(&metric) => Ok(()),
-            _ => require(known.contains(&metric), BEST, || {
-                let meant = nearest::nearest(metric, known)
-                    .map_or_else(String::new, |near| format!("did you mean `{near}`? "));
-                format!(
-                    "a built-in model does not measure `{metric}`; {meant}It measures `loss` and `accuracy`, and of a number `mae`, `rmse` and `r2`"
-                )
-            }),
+    let Some(best) = best else { return Ok(()) };
+    require(spec.mode == Mode::Federated, BEST, || {
+        "a coordinator keeps the best model of its rounds, and peers have none; the key belongs to federated runs"
+            .into()
+    })?;
+    let metric = best.metric.as_str();
+    require(is_metric_name(metric), BEST, || {
+        "`metric` has 1 to 64 letters, digits, `_`, `-`, `.` and `/`, e.g. `loss`".into()
+    })?;
+    if metric == TRAIN_LOSS {
+        let told = spec.privacy.as_ref().is_none_or(|privacy| privacy.metrics().is_some());
+        return require(told, BEST, || {
+            "`train_loss` is not paid for from the privacy budget; give `metrics` under `[privacy]`, or a metric of \
+             the coordinator's own held-out set"
+                .into()
+        });
+    }
+    check_measured(spec, metric)?;
+    require(*every > 0, BEST, || "no round is evaluated; give `every` a value above 0".into())?;
+    require(*central || *federated, BEST, || {
+        if spec.privacy.is_some() {
+            format!(
+                "workers' scores are not paid for from the privacy budget; `{metric}` takes the coordinator's own \
+                 held-out set: `central = true`"
+            )
+        } else {
+            format!("nobody measures `{metric}`; set `central` or `federated` to `true`")
         }
+    })
+}
+
+/// Whether the run's model can measure that.
+fn check_measured(spec: &RunSpec, metric: &str) -> Result<(), SpecError> {
+    let known = [LOSS, ACCURACY, TRAIN_LOSS];
+    // Metrics of a model that predicts a number, which may follow from the workers' data only.
+    let may_be_number = spec.data.schema.as_ref().is_none_or(|schema| schema.quantity().is_some());
+    match &spec.model {
+        ModelSpec::External(_) => Ok(()),
+        ModelSpec::Flat { .. } => {
+            Err(SpecError::new(BEST, "a `flat` model has no loss and no accuracy; leave the key out"))
+        }
+        _ if may_be_number && OF_NUMBERS.contains(&metric) => Ok(()),
+        _ => require(known.contains(&metric), BEST, || {
+            let meant = nearest::nearest(metric, known)
+                .map_or_else(String::new, |near| format!("did you mean `{near}`? "));
+            format!(
+                "a built-in model does not measure `{metric}`; {meant}It measures `loss` and `accuracy`, and of a number `mae`, `rmse` and `r2`"
+            )
+        }),
     }
 }
 

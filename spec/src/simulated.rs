@@ -7,48 +7,40 @@ const NOISE: &str = "data.noise";
 const TUNED: &str = "evaluation.tuned";
 const HELD_OUT: &str = "evaluation.held_out_clients";
 
-impl RunSpec {
-    /// Seed of the division, and of everything that belongs to the data and not to the training.
-    pub fn division_seed(&self) -> u64 {
-        self.data.partition_seed.unwrap_or(self.seed)
-    }
-
-    pub(super) fn check_simulated(&self) -> Result<(), SpecError> {
-        let (noise, tuned, held_out) =
-            (self.data.noise, self.evaluation.tuned, self.evaluation.held_out_clients);
-        require((0.0..=1e3).contains(&noise), NOISE, || format!("{noise}, expected 0 to 1000"))?;
-        require(tuned <= 1_000, TUNED, || format!("{tuned} epochs, expected at most 1000"))?;
-        require((0.0..1.0).contains(&held_out), HELD_OUT, || {
-            format!("{held_out}, expected a share of at least 0 and below 1")
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let (noise, tuned, held_out) = (spec.data.noise, spec.evaluation.tuned, spec.evaluation.held_out_clients);
+    require((0.0..=1e3).contains(&noise), NOISE, || format!("{noise}, expected 0 to 1000"))?;
+    require(tuned <= 1_000, TUNED, || format!("{tuned} epochs, expected at most 1000"))?;
+    require((0.0..1.0).contains(&held_out), HELD_OUT, || {
+        format!("{held_out}, expected a share of at least 0 and below 1")
+    })?;
+    let built_in = !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
+    for (key, is_set) in [(NOISE, noise > 0.0), (TUNED, tuned > 0), (HELD_OUT, held_out > 0.0)] {
+        require(!is_set || built_in, key, || {
+            "expected a built-in model, whose data this program reads; leave the key out".into()
         })?;
-        let built_in = !matches!(self.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
-        for (key, is_set) in [(NOISE, noise > 0.0), (TUNED, tuned > 0), (HELD_OUT, held_out > 0.0)] {
-            require(!is_set || built_in, key, || {
-                "expected a built-in model, whose data this program reads; leave the key out".into()
-            })?;
-            require(!is_set || self.mode == super::Mode::Federated, key, || {
-                "peers have no model in common; the key belongs to federated runs".into()
-            })?;
-        }
-        require(held_out == 0.0 || self.privacy.is_none(), HELD_OUT, || {
-            "a private run counts all clients that there are; leave the key out".into()
-        })
+        require(!is_set || spec.mode == super::Mode::Federated, key, || {
+            "peers have no model in common; the key belongs to federated runs".into()
+        })?;
     }
+    require(held_out == 0.0 || spec.privacy.is_none(), HELD_OUT, || {
+        "a private run counts all clients that there are; leave the key out".into()
+    })
+}
 
-    /// Refuses what only a simulation can do.
-    pub(super) fn refuse_simulated(&self) -> Result<(), SpecError> {
-        let evaluation = &self.evaluation;
-        for (key, is_set) in [
-            (NOISE, self.data.noise > 0.0),
-            (TUNED, evaluation.tuned > 0),
-            (HELD_OUT, evaluation.held_out_clients > 0.0),
-        ] {
-            require(!is_set, key, || {
-                "it is for simulations: `starling simulate FILE`; leave the key out to train for real".into()
-            })?;
-        }
-        Ok(())
+/// Refuses what only a simulation can do.
+pub(super) fn refuse(spec: &RunSpec) -> Result<(), SpecError> {
+    let evaluation = &spec.evaluation;
+    for (key, is_set) in [
+        (NOISE, spec.data.noise > 0.0),
+        (TUNED, evaluation.tuned > 0),
+        (HELD_OUT, evaluation.held_out_clients > 0.0),
+    ] {
+        require(!is_set, key, || {
+            "it is for simulations: `starling simulate FILE`; leave the key out to train for real".into()
+        })?;
     }
+    Ok(())
 }
 
 #[cfg(test)]

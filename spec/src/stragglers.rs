@@ -22,13 +22,11 @@ fn one() -> f64 {
     1.0
 }
 
-impl RunSpec {
-    pub(super) fn check_stragglers(&self) -> Result<(), SpecError> {
-        let Some(StragglerSpec { fraction, slowdown, sigma }) = self.stragglers else { return Ok(()) };
-        require((0.0..=1.0).contains(&fraction), "stragglers.fraction", || "expected 0 to 1".into())?;
-        require((1.0..=1e6).contains(&slowdown), "stragglers.slowdown", || "expected 1 to 10^6".into())?;
-        require((0.0..=3.0).contains(&sigma), "stragglers.sigma", || "expected 0 to 3".into())
-    }
+pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
+    let Some(StragglerSpec { fraction, slowdown, sigma }) = spec.stragglers else { return Ok(()) };
+    require((0.0..=1.0).contains(&fraction), "stragglers.fraction", || "expected 0 to 1".into())?;
+    require((1.0..=1e6).contains(&slowdown), "stragglers.slowdown", || "expected 1 to 10^6".into())?;
+    require((0.0..=3.0).contains(&sigma), "stragglers.sigma", || "expected 0 to 3".into())
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! `[topology]` and the decentralised reading of `[algorithm]`: how peers mix.
 
-use super::{Mode, RunSpec, SpecError, method::message};
+use super::{
+    Mode, RunSpec, SpecError,
+    method::{self, message},
+};
 use crate::nearest;
 use algorithms::{
     compress::Compressor,
@@ -150,99 +153,93 @@ impl Mixing {
     }
 }
 
-impl RunSpec {
-    /// How the peers of a decentralised run mix, or what is wrong with its run file.
-    pub fn mixing(&self) -> Result<Mixing, SpecError> {
-        let wrong = |key: &str, detail: String| Err(SpecError::new(key, detail));
-        let Some(spec) = self.topology.as_ref().filter(|_| self.mode == Mode::Decentralised) else {
-            return wrong(
-                "mode",
-                "this run has a coordinator; peers need `decentralised` and [topology]".into(),
-            );
-        };
-        if !(1..=1_024).contains(&spec.nodes) {
-            return wrong("topology.nodes", format!("{} is out of range, expected 1 to 1,024", spec.nodes));
-        }
-        if !(0.0..1.0).contains(&spec.w_min) {
-            return wrong("topology.w_min", format!("{}, expected at least 0 and below 1", spec.w_min));
-        }
-        if !(10..=600_000).contains(&spec.retry_ms) {
-            return wrong("topology.retry_ms", "expected 10 to 600,000".into());
-        }
-        for (key, value) in [("evict_after_s", Some(spec.evict_after_s)), ("deadline_s", spec.deadline_s)] {
-            if value.is_some_and(|value| !(0.0..=86_400.0).contains(&value)) {
-                return wrong(&format!("topology.{key}"), "expected seconds, up to a day".into());
-            }
-        }
-        let (chosen, own) = self.decentralised_algorithm()?;
-        let topology = spec.topology()?;
-        let barrier = chosen.rule.barrier().unwrap_or(match spec.barrier {
-            BarrierSpec::Synchronous => Barrier::Synchronous,
-            BarrierSpec::Bounded => Barrier::Bounded { rounds: spec.lag },
-            BarrierSpec::Asynchronous => Barrier::Asynchronous,
-        });
-        let config = Config {
-            topology: Arc::clone(&topology),
-            mode: chosen.row.mode,
-            method: chosen.rule.method(),
-            weighted: spec.weighting == Weighting::Examples,
-            barrier,
-            seed: self.seed,
-            w_min: spec.w_min,
-            deadline_ms: spec.deadline_s.map(|seconds| (seconds * 1e3) as u64),
-            retry_ms: spec.retry_ms,
-        };
-        let schedule = Schedule::new(topology, spec.nodes, self.seed)
-            .map_err(|error| SpecError::new("topology", error.to_string()))?;
-        if config.mode == report::Mode::Symmetric && !schedule.symmetric() {
-            let (kind, algorithm) = (&spec.kind, self.algorithm.label());
-            return wrong(
-                "topology.kind",
-                format!(
-                    "`{kind}` has matrices that are not symmetric, which `{algorithm}` needs; take an undirected graph, or `sgp`"
-                ),
-            );
-        }
-        let compressor = self.check_method(&chosen, &schedule, barrier)?;
-        if let Some(program) = &own {
-            self.check_own_peers(program)?;
-        }
-        Ok(Mixing {
-            config,
-            own,
-            local: chosen.local,
-            compressor,
-            repeats: chosen.rule.repeats(),
-            nodes: spec.nodes,
-            evict_after_s: spec.evict_after_s,
-        })
+/// How the peers of a decentralised run mix, or what is wrong with its run file.
+pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
+    let wrong = |key: &str, detail: String| Err(SpecError::new(key, detail));
+    let Some(section) = spec.topology.as_ref().filter(|_| spec.mode == Mode::Decentralised) else {
+        return wrong("mode", "this run has a coordinator; peers need `decentralised` and [topology]".into());
+    };
+    if !(1..=1_024).contains(&section.nodes) {
+        return wrong("topology.nodes", format!("{} is out of range, expected 1 to 1,024", section.nodes));
     }
+    if !(0.0..1.0).contains(&section.w_min) {
+        return wrong("topology.w_min", format!("{}, expected at least 0 and below 1", section.w_min));
+    }
+    if !(10..=600_000).contains(&section.retry_ms) {
+        return wrong("topology.retry_ms", "expected 10 to 600,000".into());
+    }
+    for (key, value) in [("evict_after_s", Some(section.evict_after_s)), ("deadline_s", section.deadline_s)] {
+        if value.is_some_and(|value| !(0.0..=86_400.0).contains(&value)) {
+            return wrong(&format!("topology.{key}"), "expected seconds, up to a day".into());
+        }
+    }
+    let (chosen, own) = decentralised_algorithm(spec)?;
+    let topology = section.topology()?;
+    let barrier = chosen.rule.barrier().unwrap_or(match section.barrier {
+        BarrierSpec::Synchronous => Barrier::Synchronous,
+        BarrierSpec::Bounded => Barrier::Bounded { rounds: section.lag },
+        BarrierSpec::Asynchronous => Barrier::Asynchronous,
+    });
+    let config = Config {
+        topology: Arc::clone(&topology),
+        mode: chosen.row.mode,
+        method: chosen.rule.method(),
+        weighted: section.weighting == Weighting::Examples,
+        barrier,
+        seed: spec.seed,
+        w_min: section.w_min,
+        deadline_ms: section.deadline_s.map(|seconds| (seconds * 1e3) as u64),
+        retry_ms: section.retry_ms,
+    };
+    let schedule = Schedule::new(topology, section.nodes, spec.seed)
+        .map_err(|error| SpecError::new("topology", error.to_string()))?;
+    if config.mode == report::Mode::Symmetric && !schedule.symmetric() {
+        let (kind, algorithm) = (&section.kind, spec.algorithm.label());
+        return wrong(
+            "topology.kind",
+            format!(
+                "`{kind}` has matrices that are not symmetric, which `{algorithm}` needs; take an undirected graph, or `sgp`"
+            ),
+        );
+    }
+    let compressor = method::check(spec, &chosen, &schedule, barrier)?;
+    if let Some(program) = &own {
+        method::check_own_peers(spec, program)?;
+    }
+    Ok(Mixing {
+        config,
+        own,
+        local: chosen.local,
+        compressor,
+        repeats: chosen.rule.repeats(),
+        nodes: section.nodes,
+        evict_after_s: section.evict_after_s,
+    })
+}
 
-    /// The algorithm. Formulas of somebody else take the place of D-PSGD's local step, which mixes as they do.
-    fn decentralised_algorithm(&self) -> Result<(Chosen, Option<Arc<PeerProgram>>), SpecError> {
-        let kind = &self.algorithm.kind;
-        if self.algorithm.is_own() {
-            let wrong = |error: String| SpecError::new("algorithm", nearest::explain(&error));
-            let program =
-                own::peer_program(&self.algorithm.params).map_err(|error| wrong(error.to_string()))?;
-            let mixes =
-                choose(MIXES_PLAINLY, &gossip::Params::new()).map_err(|error| wrong(error.to_string()))?;
-            return Ok((mixes, Some(Arc::new(program))));
-        }
-        let chosen = choose(kind, &self.algorithm.params).map_err(|error| {
-            let known = gossip::rules::RULES.iter().map(|row| row.name).chain([own::NAME]);
-            let near = nearest::nearest(kind, known).filter(|near| near != kind);
-            let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
-            SpecError::new("algorithm", format!("{}{near}", nearest::explain(&error.to_string())))
-        })?;
-        if self.algorithm.params.get("form").is_some_and(|form| form == "awc") {
-            let text = format!(
-                "peers cannot run `{kind}` in the form `awc`: it mixes while it trains, peers mix what was trained"
-            );
-            return Err(SpecError::new("algorithm.form", text));
-        }
-        Ok((chosen, None))
+/// The algorithm. Formulas of somebody else take the place of D-PSGD's local step, which mixes as they do.
+fn decentralised_algorithm(spec: &RunSpec) -> Result<(Chosen, Option<Arc<PeerProgram>>), SpecError> {
+    let kind = &spec.algorithm.kind;
+    if spec.algorithm.is_own() {
+        let wrong = |error: String| SpecError::new("algorithm", nearest::explain(&error));
+        let program = own::peer_program(&spec.algorithm.params).map_err(|error| wrong(error.to_string()))?;
+        let mixes =
+            choose(MIXES_PLAINLY, &gossip::Params::new()).map_err(|error| wrong(error.to_string()))?;
+        return Ok((mixes, Some(Arc::new(program))));
     }
+    let chosen = choose(kind, &spec.algorithm.params).map_err(|error| {
+        let known = gossip::rules::RULES.iter().map(|row| row.name).chain([own::NAME]);
+        let near = nearest::nearest(kind, known).filter(|near| near != kind);
+        let near = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
+        SpecError::new("algorithm", format!("{}{near}", nearest::explain(&error.to_string())))
+    })?;
+    if spec.algorithm.params.get("form").is_some_and(|form| form == "awc") {
+        let text = format!(
+            "peers cannot run `{kind}` in the form `awc`: it mixes while it trains, peers mix what was trained"
+        );
+        return Err(SpecError::new("algorithm.form", text));
+    }
+    Ok((chosen, None))
 }
 
 impl TopologySpec {
