@@ -1,10 +1,10 @@
 //! The final model on each client: on its own held-out examples, also after it was trained on the client's data for a
 //! few epochs, and on clients that never took part.
 
-use super::{absent::Absent, client_name, server::Server};
+use super::{absent::Absent, client_name, judging::Evaluator};
 use crate::parallel::in_order;
 use algorithms::{
-    MODEL, Vector,
+    Vector,
     evaluation::{ACCURACY, LOSS},
     local::LocalPlan,
     personal::Effort,
@@ -40,9 +40,9 @@ pub struct ClientAtEnd {
     pub tuned: BTreeMap<String, f64>,
 }
 
-impl Server<'_> {
+impl Evaluator<'_> {
     /// Judges the final model on each client, if the run asks for it or the data name a few clients.
-    pub(super) fn clients_at_end(&self, absent: &Absent) -> Vec<ClientAtEnd> {
+    pub(super) fn clients_at_end(&self, w: &Vector, absent: &Absent) -> Vec<ClientAtEnd> {
         let (spec, clients) = (&self.spec, self.shares.clients());
         let asked = spec.evaluation.tuned > 0 || spec.evaluation.held_out_clients > 0.0;
         let named = clients <= NAMED && !self.shares.names(0).is_empty();
@@ -53,7 +53,6 @@ impl Server<'_> {
         let parts = held_out_parts(self, test);
         let judge = |client: usize| {
             let examples = self.shares.as_seen_by(client, test.subset(&parts[client]));
-            let w = &self.vectors[MODEL];
             let tuned = (spec.evaluation.tuned > 0).then(|| self.tuned(client, w)).flatten();
             ClientAtEnd {
                 client: client_name(client),
@@ -101,10 +100,11 @@ impl Server<'_> {
 
 /// Held-out examples of each client: its own where the data say whose they are, else some with its mix of labels, else an
 /// equal part.
-fn held_out_parts(server: &Server<'_>, test: &Dataset) -> Vec<Vec<usize>> {
-    let (shares, clients, seed) = (server.shares, server.shares.clients(), server.spec.division_seed());
-    let is_natural = matches!(server.spec.data.partition, Some(PartitionSpec::Natural {}));
-    let divided = server.held_out.filter(|_| is_natural || test.labels().is_none());
+fn held_out_parts(evaluator: &Evaluator<'_>, test: &Dataset) -> Vec<Vec<usize>> {
+    let (shares, clients, seed) =
+        (evaluator.shares, evaluator.shares.clients(), evaluator.spec.division_seed());
+    let is_natural = matches!(evaluator.spec.data.partition, Some(PartitionSpec::Natural {}));
+    let divided = evaluator.held_out.filter(|_| is_natural || test.labels().is_none());
     let part = |client: usize| match divided {
         Some(divided) => divided.range(client).iter().map(|example| *example as usize).collect(),
         None => matched(test, &shares.of(client).class_histogram(), clients, &[seed, client as u64]),

@@ -1,21 +1,161 @@
-//! Clients' scores of a committed model and of their own, on their shares of the held-out set.
+//! Evaluation of the server's vectors: on the whole held-out set, and by each client on its share of it, together with
+//! its personal model. Nothing is changed here.
 
-use super::{client_index, server::Server, states::load};
-use crate::parallel::in_order;
-use algorithms::MODEL;
+use super::{
+    Evaluation, Line, SimulationError, client_index,
+    own::{OwnModel, OwnModels},
+    shares::Shares,
+    states::{States, load},
+};
+use crate::{
+    evaluation::{Assessment, Spread, assess, bins_for, expected_accuracies, own_accuracies},
+    parallel::in_order,
+};
+use algorithms::{
+    Algorithm, MODEL, Vectors,
+    average::Average,
+    buffered::BUFFERS,
+    evaluation::{self, ACCURACY, LOSS},
+    personal::Own,
+};
 use coordinator::machine::{Evaluated, Federated};
-use data::{Dataset, matched};
-use std::ops::ControlFlow;
+use data::{DataInfo, Dataset, matched};
+use engine::Model;
+use proto::{
+    event::AverageMetrics,
+    spec::{ModelSpec, PartitionSpec, RunSpec},
+};
+use std::{
+    ops::ControlFlow,
+    sync::{Arc, Mutex, PoisonError},
+};
 use training::{EvaluateJob, Measured, Scores, buffers, details, measure, personal_model};
+
+/// Held-out examples, and the means to measure a model on them.
+#[derive(Debug)]
+pub(super) struct Evaluator<'a> {
+    pub(super) spec: Arc<RunSpec>,
+    pub(super) algorithm: &'a dyn Algorithm,
+    pub(super) model: &'a Model,
+    /// Training examples of each client.
+    pub(super) shares: &'a Shares,
+    pub(super) test: Option<&'a Dataset>,
+    /// Held-out examples by which each client is judged.
+    pub(super) held_out: Option<&'a Shares>,
+    pub(super) threads: usize,
+    pub(super) states: &'a Mutex<States>,
+    /// Parts of the model that each client keeps for itself.
+    pub(super) own: Option<&'a Own>,
+    pub(super) trained_by: Option<&'a (OwnModels, OwnModel)>,
+}
 
 /// Scores as the machine takes them.
 fn sums(Scores { predictions, correct, loss_sum }: Scores) -> Federated {
     Federated { predictions, correct, loss_sum }
 }
 
-impl Server<'_> {
+impl Evaluator<'_> {
+    /// The evaluation of the committed model.
+    fn committed_model(&self, server: &Vectors) -> EvaluateJob {
+        EvaluateJob {
+            spec: Arc::clone(&self.spec),
+            model: Arc::clone(&server[MODEL]),
+            buffers: server.get(BUFFERS).cloned(),
+        }
+    }
+
+    /// Writes into a round's line how good the server's vectors are on the held-out set.
+    pub(super) fn judge(&self, server: &Vectors, line: &mut Line) -> Result<(), SimulationError> {
+        if let Some(found) = self.judge_named(server)? {
+            (line.metrics.eval_loss, line.metrics.eval_accuracy) = (found.value(LOSS), found.value(ACCURACY));
+            line.metrics.eval_metrics = found.others();
+            return Ok(());
+        }
+        let Some(found) = self.assess(server, MODEL)? else { return Ok(()) };
+        line.metrics.eval_loss = found.loss();
+        line.metrics.eval_accuracy = found.accuracy();
+        for which in Average::ALL {
+            if let Some(found) = self.assess(server, &which.vector())? {
+                let scores = AverageMetrics { eval_loss: found.loss(), eval_accuracy: found.accuracy() };
+                line.metrics.averages.insert(which.name().to_owned(), scores);
+            }
+        }
+        let calibration = found.sample.calibration(bins_for(found.sample.len(), 1));
+        (line.ece, line.ece_low, line.ece_high) =
+            (calibration.map(|c| c.ece), calibration.map(|c| c.low), calibration.map(|c| c.high));
+        let spread = self.spread(&found);
+        line.client_accuracy = spread.map(|s| s.mean);
+        line.client_accuracy_worst_decile = spread.map(|s| s.worst_decile);
+        line.client_accuracy_variance = spread.map(|s| s.variance);
+        Ok(())
+    }
+
+    /// Assessment of one of the server's vectors; `None` if there is no such vector or no held-out set.
+    fn assess(&self, server: &Vectors, vector: &str) -> Result<Option<Assessment>, SimulationError> {
+        let Some(w) = server.get(vector) else { return Ok(None) };
+        let Some(test) = self.test.filter(|test| !test.is_empty()) else { return Ok(None) };
+        if let ModelSpec::Flat { .. } | ModelSpec::External(_) = self.spec.model {
+            return Ok(None);
+        }
+        let assessed = assess(self.model, w, test, 1, self.threads);
+        assessed.map(Some).map_err(|error| SimulationError::Failed(format!("evaluation: {error}")))
+    }
+
+    /// Metrics on the held-out examples of a model that has names for them: one of somebody's own, or one that predicts a
+    /// number.
+    fn judge_named(&self, server: &Vectors) -> Result<Option<evaluation::Metrics>, SimulationError> {
+        let judged = match (self.trained_by, self.test.filter(|test| !test.is_empty())) {
+            (Some((_, own)), _) if own.test.is_empty() => return Ok(None),
+            (Some((processes, own)), _) => processes.judge(own, &self.committed_model(server), None),
+            (None, Some(test)) if matches!(test.info(), DataInfo::Quantity { .. }) => {
+                measure(self.model, test, &server[MODEL], &mut |_| ControlFlow::Continue(()))
+            }
+            (None, _) => return Ok(None),
+        };
+        judged
+            .map(|judged| Some(judged.metrics))
+            .map_err(|error| SimulationError::Failed(format!("evaluation: {error}")))
+    }
+
+    fn spread(&self, found: &Assessment) -> Option<Spread> {
+        let hits = found.sample.hits();
+        // A model that has diverged makes predictions that are none.
+        let has_all = hits.len() as u64 == found.predictions;
+        if let (Some(PartitionSpec::Natural {}), Some(held_out), true) =
+            (&self.spec.data.partition, self.held_out, has_all)
+        {
+            let clients = (0..held_out.clients()).map(|client| held_out.range(client));
+            return Spread::of(own_accuracies(&hits, self.test?.len(), clients));
+        }
+        Spread::of(expected_accuracies(&found.confusion, self.shares.histograms()?))
+    }
+
+    /// Evaluation of the present model.
+    pub(super) fn evaluation(&self, server: &Vectors) -> Result<Option<Evaluation>, SimulationError> {
+        if let Some(found) = self.judge_named(server)? {
+            return Ok(Some(Evaluation {
+                accuracy: found.value(ACCURACY),
+                loss: found.value(LOSS),
+                clients: None,
+                calibration: None,
+                confusion: None,
+                auc: Vec::new(),
+            }));
+        }
+        let Some(found) = self.assess(server, MODEL)? else { return Ok(None) };
+        let text = self.test.is_some_and(|test| matches!(test.info(), DataInfo::Text { .. }));
+        Ok(Some(Evaluation {
+            accuracy: found.accuracy(),
+            loss: found.loss(),
+            clients: self.spread(&found),
+            calibration: found.sample.calibration(bins_for(found.sample.len(), 1)),
+            auc: found.ranking.areas(),
+            confusion: (!text).then_some(found.confusion),
+        }))
+    }
+
     /// The reports of clients, by name, in this order.
-    pub(super) fn judge_clients(&self, asked: &[(String, u64)]) -> Vec<Evaluated> {
+    pub(super) fn judge_clients(&self, server: &Vectors, asked: &[(String, u64)]) -> Vec<Evaluated> {
         let (clients, seed) = (self.shares.clients(), self.spec.division_seed());
         let Some(test) = self.test else { return vec![Evaluated::default(); asked.len()] };
         let judge = |at: usize| {
@@ -28,21 +168,21 @@ impl Server<'_> {
             } else {
                 divided.of(client)
             };
-            self.judge_client(client, &self.shares.as_seen_by(client, examples))
+            self.judge_client(server, client, &self.shares.as_seen_by(client, examples))
         };
         in_order(self.threads, asked.len(), judge)
     }
 
-    fn judge_client(&self, client: usize, examples: &Dataset) -> Evaluated {
+    fn judge_client(&self, server: &Vectors, client: usize, examples: &Dataset) -> Evaluated {
         let go = &mut |_| ControlFlow::Continue(());
         let mut judge = |job: &EvaluateJob| match self.trained_by {
             None => measure(self.model, examples, &job.model, go),
             Some((processes, own)) if own.has_own_data() => processes.judge_own(job, client),
             Some((processes, own)) => processes.judge(own, job, Some(&examples.rows())),
         };
-        let w = &self.vectors[MODEL];
-        let Measured { scores: shared, metrics } = judge(&self.committed_model()).unwrap_or_default();
-        let personal = self.personal(client).and_then(|own| judge(&own).ok());
+        let w = &server[MODEL];
+        let Measured { scores: shared, metrics } = judge(&self.committed_model(server)).unwrap_or_default();
+        let personal = self.personal(server, client).and_then(|own| judge(&own).ok());
         let told = self.spec.evaluation.details.then(|| details(self.model, examples, w, go).ok());
         Evaluated {
             shared: sums(shared),
@@ -53,13 +193,13 @@ impl Server<'_> {
     }
 
     /// A client's own model; `None`: the run has no personal models, or the client's state cannot be read.
-    fn personal(&self, client: usize) -> Option<EvaluateJob> {
+    fn personal(&self, server: &Vectors, client: usize) -> Option<EvaluateJob> {
         if !self.spec.has_personal_models(self.algorithm) {
             return None;
         }
-        let found = self.states().find(client);
+        let found = self.states.lock().unwrap_or_else(PoisonError::into_inner).find(client);
         let state = load(found).ok()?;
-        let shared = self.committed_model();
+        let shared = self.committed_model(server);
         let model = personal_model(&self.spec, self.algorithm, self.own, &shared.model, &state)?;
         Some(EvaluateJob { model, buffers: buffers(self.own, shared.buffers.as_ref(), &state), ..shared })
     }

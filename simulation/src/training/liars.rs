@@ -3,12 +3,11 @@
 //! Those that conspire know every honest update of the round: theirs arrive after all others, and the
 //! honest ones stay in memory until then.
 
-use super::{STEP_MS, SimulationError, client_index, client_name, server::Server};
+use super::{SimulationError, client_index, client_name};
 use algorithms::{Vectors, cohort, combine::attacks::Attack, seed};
 use data::Dataset;
-use proto::spec::{AttackKind, ModelSpec, RunSpec};
+use proto::spec::{AttackKind, RunSpec};
 use std::{collections::BTreeSet, sync::Arc};
-use training::steps_of_round;
 
 /// The liars of a run, and what they know of the open round.
 #[derive(Debug)]
@@ -56,8 +55,19 @@ impl Liars {
         }
     }
 
+    /// Notes that a client is asked; tells whether it conspires, and so waits for all honest updates.
+    pub(super) fn ask(&mut self, client: usize, round: u64) -> bool {
+        self.enter(round);
+        if !self.who.contains(&client) {
+            return false;
+        }
+        self.asked.insert(client);
+        self.conspire()
+    }
+
     /// Upload that arrives from a client that has `upload`.
-    fn forge(&mut self, client: usize, upload: Vectors) -> Vectors {
+    pub(super) fn forge(&mut self, client: usize, round: u64, upload: Vectors) -> Vectors {
+        self.enter(round);
         let AttackKind::Forge(attack) = self.kind else { return upload };
         if !self.who.contains(&client) {
             if self.conspire() {
@@ -70,42 +80,5 @@ impl Liars {
             (name.clone(), Arc::new(attack.forge(own, &honest, self.asked.len())))
         };
         upload.iter().map(forged).collect()
-    }
-}
-
-impl Server<'_> {
-    /// Milliseconds until the update of a client arrives that is asked now.
-    pub(super) fn duration(&mut self, client: usize, round: u64) -> u64 {
-        let time = |client| {
-            let steps = if let ModelSpec::Flat { .. } = self.spec.model {
-                1
-            } else {
-                let examples = self.shares.size(client);
-                u64::from(steps_of_round(&self.spec, self.algorithm, round, examples))
-            };
-            ((steps * STEP_MS) as f64 * self.slowness[client]).ceil() as u64
-        };
-        let own = time(client);
-        let Some(liars) = self.liars.as_mut() else { return own };
-        liars.enter(round);
-        if !liars.who.contains(&client) {
-            return own;
-        }
-        liars.asked.insert(client);
-        if !liars.conspire() {
-            return own;
-        }
-        (0..self.shares.clients()).map(time).max().unwrap_or(STEP_MS) + 1
-    }
-
-    /// Upload that arrives from a client that has `upload`.
-    pub(super) fn arriving(&mut self, worker: &str, round: u64, upload: Vectors) -> Vectors {
-        match (self.liars.as_mut(), client_index(worker)) {
-            (Some(liars), Some(client)) => {
-                liars.enter(round);
-                liars.forge(client, upload)
-            }
-            _ => upload,
-        }
     }
 }

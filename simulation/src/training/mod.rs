@@ -17,6 +17,7 @@
 //! else takes any.
 
 mod absent;
+mod aggregation;
 mod best;
 mod client_thread;
 mod clients_at_end;

@@ -3,7 +3,7 @@
 //! A simulation tells how good a private run would be and what it would cost. Its noise is as secret as a real
 //! run's ([`super::secrets`]), so that the model that comes out of it keeps the promise.
 
-use super::{SimulationError, secrets::Secrets, server::Server};
+use super::{SimulationError, secrets::Secrets};
 use algorithms::{Algorithm, RoundFacts, Vectors};
 use coordinator::{
     machine::Refusal,
@@ -105,6 +105,60 @@ impl<'a> PrivateRun<'a> {
         let file = made.map_err(|error| SimulationError::file(&path, error))?;
         Ok(Self { aggregator, sum: None, run: record.id.clone(), journal, file, path })
     }
+
+    /// Adds an update to the sum of a private run; `None`: clients add the noise, and there is no such sum.
+    pub(super) fn add(
+        &mut self,
+        state: &PrivacyState,
+        upload: &Vectors,
+        loss: f64,
+    ) -> Option<Result<(), Refusal>> {
+        if !self.aggregator.adds_noise() {
+            return None;
+        }
+        let sum = match self.sum.take().map_or_else(|| self.aggregator.sum(state), Ok) {
+            Ok(sum) => self.sum.insert(sum),
+            Err(error) => return Some(Err(Refusal::new(RejectReason::Range, error.to_string()))),
+        };
+        let values: Vec<f32> = upload.values().flat_map(|vector| vector.iter().copied()).collect();
+        let added = sum.add(&values);
+        if added.is_ok() {
+            self.aggregator.count(sum, Some(loss));
+        }
+        Some(added)
+    }
+
+    pub(super) fn drop_sum(&mut self) {
+        self.sum = None;
+    }
+
+    /// Pays for a round and releases its means: ledger first.
+    pub(super) fn release(
+        &mut self,
+        spec: &RunSpec,
+        state: &mut PrivacyState,
+        round: u64,
+        secret: Option<&Secret>,
+    ) -> Result<Released, SimulationError> {
+        let (lr, rotation) = (spec.lr(round), spec.rotation(round));
+        let aggregator = self.aggregator;
+        if let Some(line) = pay(aggregator, &mut self.journal, &self.run, round + 1)? {
+            let written = self.file.write_all(line.as_bytes()).and_then(|()| self.file.sync_data());
+            written.map_err(|error| SimulationError::file(&self.path, error))?;
+        }
+        let epsilon = aggregator.epsilon(&self.journal);
+        if !aggregator.adds_noise() {
+            return Ok(Released::Paid(epsilon));
+        }
+        let sum = self.sum.take().map_or_else(|| aggregator.sum(state), Ok)?;
+        let told =
+            secret.map(|secret| aggregator.release_metrics(&sum, round, secret)).transpose()?.flatten();
+        let means = match secret {
+            Some(secret) => aggregator.release(state, sum, round, lr, secret),
+            None => aggregator.release_shares(&sum, lr, rotation),
+        }?;
+        Ok(Released::Noised { means, facts: aggregator.round_facts(), epsilon, told })
+    }
 }
 
 fn pay(
@@ -116,57 +170,4 @@ fn pay(
     let Some(event) = aggregator.cost(round) else { return Ok(None) };
     let paid = journal.release(run, round, event.clone());
     paid.map(Some).map_err(|error| SimulationError::Failed(error.to_string()))
-}
-
-impl Server<'_> {
-    /// Adds an update to the sum of a private run; `None`: the run promises nothing.
-    pub(super) fn add_to_sum(&mut self, upload: &Vectors, loss: f64) -> Option<Result<(), Refusal>> {
-        let private = self.private.as_mut().filter(|private| private.aggregator.adds_noise())?;
-        let state = self.record.privacy.as_ref()?;
-        let sum = match private.sum.take().map_or_else(|| private.aggregator.sum(state), Ok) {
-            Ok(sum) => private.sum.insert(sum),
-            Err(error) => return Some(Err(Refusal::new(RejectReason::Range, error.to_string()))),
-        };
-        let values: Vec<f32> = upload.values().flat_map(|vector| vector.iter().copied()).collect();
-        let added = sum.add(&values);
-        if added.is_ok() {
-            private.aggregator.count(sum, Some(loss));
-        }
-        Some(added)
-    }
-
-    pub(super) fn drop_sum(&mut self) {
-        if let Some(private) = &mut self.private {
-            private.sum = None;
-        }
-    }
-
-    /// Pays for a round and releases its means: ledger first.
-    pub(super) fn release(
-        &mut self,
-        round: u64,
-        secret: Option<&Secret>,
-    ) -> Result<Released, SimulationError> {
-        let (lr, rotation) = (self.spec.lr(round), self.spec.rotation(round));
-        let (Some(private), Some(state)) = (&mut self.private, &mut self.record.privacy) else {
-            return Ok(Released::Open);
-        };
-        let aggregator = private.aggregator;
-        if let Some(line) = pay(aggregator, &mut private.journal, &private.run, round + 1)? {
-            let written = private.file.write_all(line.as_bytes()).and_then(|()| private.file.sync_data());
-            written.map_err(|error| SimulationError::file(&private.path, error))?;
-        }
-        let epsilon = aggregator.epsilon(&private.journal);
-        if !aggregator.adds_noise() {
-            return Ok(Released::Paid(epsilon));
-        }
-        let sum = private.sum.take().map_or_else(|| aggregator.sum(state), Ok)?;
-        let told =
-            secret.map(|secret| aggregator.release_metrics(&sum, round, secret)).transpose()?.flatten();
-        let means = match secret {
-            Some(secret) => aggregator.release(state, sum, round, lr, secret),
-            None => aggregator.release_shares(&sum, lr, rotation),
-        }?;
-        Ok(Released::Noised { means, facts: aggregator.round_facts(), epsilon, told })
-    }
 }

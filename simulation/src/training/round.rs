@@ -1,5 +1,6 @@
 //! The loop: the next thing on the virtual clock happens, the machine says what follows, it is done.
 
+mod agenda;
 mod delivery;
 mod pause;
 
@@ -8,20 +9,22 @@ pub(super) use pause::Paused;
 use super::{
     Line, Notice, Outcome, STEP_MS, Setup, SimulationError,
     absent::{Absent, held_out},
+    best::best_model,
     client_index, client_name,
     client_thread::{Order, Report, SimulationContext},
-    job_queue::{JobQueue, Key},
+    job_queue::JobQueue,
     server::{Opened, Server, clear},
 };
 use crate::snapshot::Pace;
+use agenda::{Agenda, Awaited};
 use algorithms::{MODEL, Vector, own::ServerStep};
 use coordinator::{
     asynchrony,
-    machine::{Action, End, Event, Findings, Machine, Millis, Ongoing, Phase, Rules, Token},
+    machine::{Action, End, Event, Findings, Machine, Ongoing, Phase, Rules, Token},
 };
 use proto::{event::RunEvent, spec::RunSpec, v1::Phase as Doing};
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     sync::Arc,
     thread,
 };
@@ -71,7 +74,8 @@ pub fn run_from(
     let opened = Opened::new(setup, paused.as_ref(), absent, start.weights)?;
     let mut server = opened.server(setup)?;
     server.beside = start.server_step;
-    let queue = JobQueue::new(server.threads);
+    let threads = server.evaluator.threads;
+    let queue = JobQueue::new(threads);
     let context = SimulationContext {
         spec: Arc::clone(&server.spec),
         algorithm: server.algorithm,
@@ -83,13 +87,13 @@ pub fn run_from(
         states: server.states,
         blobs: server.store.blobs(),
         queue: &queue,
-        maker: server.maker,
+        maker: opened.maker.as_ref(),
         privacy_plan: opened.privacy_plan.clone(),
         secrets: &opened.secrets,
     };
     let outcome = thread::scope(|scope| {
         let _closing = Closing(&queue);
-        for _ in 0..server.threads {
+        for _ in 0..threads {
             scope.spawn(|| context.serve());
         }
         Drive::new(server, &queue, watch, Pace::new(setup.checkpoint), absent).go(paused)
@@ -108,26 +112,11 @@ impl Drop for Closing<'_> {
     }
 }
 
-/// A client that trains.
-#[derive(Debug)]
-struct Awaited {
-    worker: String,
-    round: u64,
-    since: Millis,
-    /// Model that it trains, in a run without rounds.
-    base: Option<Vector>,
-}
-
 struct Drive<'a, 'w> {
     server: Server<'a>,
     machine: Machine,
-    queue: &'a JobQueue,
+    agenda: Agenda<'a>,
     watch: &'w mut dyn FnMut(Notice<'_>),
-    now: Millis,
-    timers: BTreeSet<(Millis, Token)>,
-    awaited: BTreeMap<Key, Awaited>,
-    keys: BTreeMap<String, Key>,
-    orders: u64,
     /// Clients that never take part.
     absent: &'a Absent,
     due: VecDeque<Action>,
@@ -165,13 +154,8 @@ impl<'a, 'w> Drive<'a, 'w> {
         Self {
             server,
             machine,
-            queue,
+            agenda: Agenda::new(queue),
             watch,
-            now: 0,
-            timers: BTreeSet::new(),
-            awaited: BTreeMap::new(),
-            keys: BTreeMap::new(),
-            orders: 0,
             absent,
             due: VecDeque::new(),
             evaluating: Vec::new(),
@@ -184,7 +168,7 @@ impl<'a, 'w> Drive<'a, 'w> {
     fn go(mut self, paused: Option<Paused>) -> Result<Outcome, SimulationError> {
         (self.watch)(Notice::Started { rounds: self.server.record.round });
         match paused {
-            Some(paused) => self.go_on(paused),
+            Some(paused) => self.machine = paused.resume(&mut self.server, &mut self.agenda),
             None => self.begin()?,
         }
         while self.ended.is_none() {
@@ -203,6 +187,15 @@ impl<'a, 'w> Drive<'a, 'w> {
         }
     }
 
+    /// Between two things that happen: keeps where a run without rounds stands, when it is time or `now`.
+    fn keep(&mut self, now: bool) -> Step {
+        let quiet = self.due.is_empty() && self.line.is_none() && self.ended.is_none();
+        if self.server.spec.asynchronous.is_none() || !quiet || !(now || self.pace.due()) {
+            return Ok(());
+        }
+        pause::write(&self.machine, &self.server, &self.agenda, &mut self.pace)
+    }
+
     /// Starts the machine and lets every client join.
     fn begin(&mut self) -> Step {
         self.handle(Event::Start)?;
@@ -216,19 +209,14 @@ impl<'a, 'w> Drive<'a, 'w> {
 
     /// Handles the next arrival or timer; an arrival comes before a timer of the same instant.
     fn next(&mut self) -> Step {
-        let arrival = self.awaited.first_key_value().map(|(key, _)| key.0);
-        let timer = self.timers.first().map(|(at, _)| *at);
-        if arrival.is_some_and(|arrival| timer.is_none_or(|timer| arrival <= timer)) {
-            let Some((key, awaited)) = self.awaited.pop_first() else { return Ok(()) };
-            self.now = key.0;
-            let report = self.queue.take(key);
+        if let Some((awaited, report)) = self.agenda.next_arrival() {
             return self.arrived(awaited, report);
         }
-        let Some((at, token)) = self.timers.pop_first() else {
+        let Some((at, token)) = self.agenda.timers.pop_first() else {
             let text = format!("nothing is left to wait for in round {}", self.machine.round());
             return Err(SimulationError::Failed(text));
         };
-        self.now = self.now.max(at);
+        self.agenda.now = self.agenda.now.max(at);
         if let Token::Motion { .. } = token {
             self.report_progress()?;
         }
@@ -240,9 +228,9 @@ impl<'a, 'w> Drive<'a, 'w> {
         let mark = |awaited: &Awaited| Event::Progress {
             worker: awaited.worker.clone(),
             round: awaited.round,
-            mark: (Doing::Training.into(), (self.now - awaited.since) / STEP_MS),
+            mark: (Doing::Training.into(), (self.agenda.now - awaited.since) / STEP_MS),
         };
-        let events: Vec<Event> = self.awaited.values().map(mark).collect();
+        let events: Vec<Event> = self.agenda.awaited.values().map(mark).collect();
         events.into_iter().try_for_each(|event| self.handle(event))
     }
 
@@ -252,7 +240,7 @@ impl<'a, 'w> Drive<'a, 'w> {
             let round = self.machine.round() + u64::from(self.machine.secret().is_some());
             self.machine.lend(self.server.secrets.round(round));
         }
-        self.machine.handle(event, self.now)
+        self.machine.handle(event, self.agenda.now)
     }
 
     fn handle(&mut self, event: Event) -> Step {
@@ -284,15 +272,16 @@ impl<'a, 'w> Drive<'a, 'w> {
                 }
             }
             Action::Publish(event) => self.say(&event)?,
-            Action::Arm { token, at } => drop(self.timers.insert((at, token))),
+            Action::Arm { token, at } => drop(self.agenda.timers.insert((at, token))),
             Action::Assign { worker, round, committed, .. } => self.assign(worker, round, committed),
-            Action::Abandon { worker, .. } => self.forget(&worker),
+            Action::Abandon { worker, .. } => self.agenda.forget(&worker),
             Action::Evaluate { worker, round } => self.evaluating.push((worker, round)),
             Action::FederatedDone { found, .. } => self.federated(*found)?,
             Action::DropUploads => {
-                self.server.accumulators.clear();
-                self.server.spool = None;
-                self.server.drop_sum();
+                self.server.aggregation.drop_uploads();
+                if let Some(private) = &mut self.server.private {
+                    private.drop_sum();
+                }
                 self.server.states().give_up();
             }
             Action::Commit { .. } => return self.commit(action),
@@ -323,67 +312,62 @@ impl<'a, 'w> Drive<'a, 'w> {
     }
 
     fn assign(&mut self, worker: String, round: u64, committed: Option<u64>) {
-        self.forget(&worker);
+        self.agenda.forget(&worker);
         let Some(client) = client_index(&worker) else { return };
         let (down, recalled, bytes) = self.server.payload(committed);
         self.server.bytes.0 += bytes;
-        let key = (self.now + self.server.duration(client, round), self.orders);
-        self.orders += 1;
+        let key = (self.agenda.now + self.server.duration(client, round), self.agenda.orders);
+        self.agenda.orders += 1;
         let spec = &self.server.spec;
         let state = self.server.record.privacy.as_ref().filter(|_| spec.has_central_noise());
         let clip_norm = state.map(|state| state.norm);
         let lr = spec.lr(round);
         let base = spec.asynchronous.map(|_| Arc::clone(&down[MODEL]));
-        self.queue.push(key, Order { client, name: worker.clone(), round, lr, clip_norm, down, recalled });
-        self.keys.insert(worker.clone(), key);
-        self.awaited.insert(key, Awaited { worker, round, since: self.now, base });
-    }
-
-    /// Forgets a client's present work, for which nobody waits any more.
-    fn forget(&mut self, worker: &str) {
-        if let Some(key) = self.keys.remove(worker) {
-            self.awaited.remove(&key);
-            self.queue.cancel(key);
-        }
+        let order = Order { client, name: worker.clone(), round, lr, clip_norm, down, recalled };
+        self.agenda.ask(key, order, Awaited { worker, round, since: self.agenda.now, base });
     }
 
     fn arrived(&mut self, awaited: Awaited, report: Report) -> Step {
-        let Awaited { worker, round, since, base } = awaited;
-        self.keys.remove(&worker);
         match report {
             Report::Broken(error) => Err(error),
             Report::Declined(error) => match decline_reason(&error) {
                 Some(reason) => {
+                    let Awaited { worker, round, .. } = awaited;
                     self.handle(Event::Declined { worker, round, reason, detail: error.to_string() })
                 }
                 None => Ok(()),
             },
-            Report::Done(update) => self.deliver(worker, round, since, *update, base),
+            Report::Done(update) => {
+                let event =
+                    delivery::deliver(&mut self.server, &self.machine, self.agenda.now, awaited, *update)?;
+                self.handle(event)
+            }
         }
     }
 
     fn commit(&mut self, action: Action) -> Step {
         let flow = self.server.spec.asynchronous.zip(self.machine.ongoing());
-        let opened = if let Action::Commit { opened_at, .. } = &action { *opened_at } else { self.now };
+        let opened =
+            if let Action::Commit { opened_at, .. } = &action { *opened_at } else { self.agenda.now };
         let mut told = None;
         if let Some((rules, Ongoing { tasks, buffer })) = &flow {
-            self.server.ready = Some(self.server.of_buffer(rules, buffer));
-            told = Some(asynchrony(buffer, tasks.len(), self.now.saturating_sub(opened) as f64 / 1_000.0));
+            self.server.aggregation.close_buffer(rules, buffer, &self.server.vectors[MODEL]);
+            told = Some(asynchrony(
+                buffer,
+                tasks.len(),
+                self.agenda.now.saturating_sub(opened) as f64 / 1_000.0,
+            ));
         }
-        self.line = self.server.commit(action, self.now, self.machine.secret())?;
+        self.line = self.server.commit(action, self.agenda.now, self.machine.secret())?;
         let Some(line) = &mut self.line else { return Ok(()) };
         line.metrics.asynchronous = told;
         let (round, digest) = (line.metrics.round, line.metrics.model_digest);
         if flow.is_some() {
             let machine = &self.machine;
-            self.timers.retain(|(_, token)| !token.is_over(round) && !machine.is_void(token));
+            self.agenda.timers.retain(|(_, token)| !token.is_over(round) && !machine.is_void(token));
         } else {
             // Timers of the round are out of date, and updates that arrive after its end do not count.
-            self.timers.clear();
-            self.keys.clear();
-            for key in std::mem::take(&mut self.awaited).into_keys() {
-                self.queue.cancel(key);
-            }
+            self.agenda.clear();
         }
         let actions = self.decide(Event::Committed { round, digest });
         self.due.extend(actions);
@@ -393,7 +377,7 @@ impl<'a, 'w> Drive<'a, 'w> {
     /// The clients evaluate the committed model, as workers do.
     fn evaluate(&mut self) {
         let asked = std::mem::take(&mut self.evaluating);
-        let reports = self.server.judge_clients(&asked);
+        let reports = self.server.evaluator.judge_clients(&self.server.vectors, &asked);
         for ((worker, round), report) in asked.into_iter().zip(reports) {
             let actions = self.decide(Event::Evaluated { worker, round, report });
             self.due.extend(actions);
@@ -431,16 +415,23 @@ impl<'a, 'w> Drive<'a, 'w> {
     }
 
     fn outcome(self, stopped: Option<String>) -> Result<Outcome, SimulationError> {
+        let server = self.server;
         Ok(Outcome {
-            parameters: self.server.vectors[MODEL].len(),
-            digest: self.server.record.vectors[MODEL],
-            model: self.server.safetensors(MODEL, None)?,
-            averages: self.server.averages()?,
-            best: self.server.best_model()?,
+            parameters: server.vectors[MODEL].len(),
+            digest: server.record.vectors[MODEL],
+            model: server.safetensors(MODEL, None)?,
+            averages: server.averages()?,
+            best: best_model(
+                &server.spec,
+                &server.record,
+                server.model,
+                server.best.as_ref(),
+                &server.notes,
+            )?,
             stopped,
-            evaluation: self.server.evaluation()?,
-            clients: self.server.clients_at_end(self.absent),
-            lines: self.server.metrics.lines,
+            evaluation: server.evaluator.evaluation(&server.vectors)?,
+            clients: server.evaluator.clients_at_end(&server.vectors[MODEL], self.absent),
+            lines: server.metrics.lines,
         })
     }
 }

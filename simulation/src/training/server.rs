@@ -1,15 +1,15 @@
-//! The coordinator's side of a simulation: the server's vectors, the accumulators and the record, with
+//! The coordinator's side of a simulation: the server's vectors, the open round's updates and the record, with
 //! the coordinator's own store beneath.
 
 use super::{
-    Line, Setup, SimulationError, Stop,
+    Line, STEP_MS, Setup, SimulationError, Stop,
     absent::Absent,
+    aggregation::Aggregation,
     best::kept_best,
     client_index, client_name,
-    flow::Buffer,
+    judging::Evaluator,
     liars::Liars,
     metrics_file::Metrics,
-    own::{OwnModel, OwnModels},
     private::{self, PrivateRun},
     round::Paused,
     secrets::Secrets,
@@ -19,10 +19,9 @@ use super::{
 };
 use algorithms::{
     Algorithm, MODEL, Vector, Vectors, average::Average, buffered::BUFFERS, compress::Packing,
-    fold::Accumulator, own::ServerStep, personal::Own,
+    own::ServerStep, personal::Own,
 };
 use coordinator::{
-    Spool,
     closing::digests,
     private::PrivateAggregator,
     store::{RunRecord, Store},
@@ -39,7 +38,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
-use training::{EvaluateJob, PrivacyPlan, ShareMaker, model_for};
+use training::{PrivacyPlan, ShareMaker, model_for, steps_of_round};
 
 /// Folder of an interrupted simulation; removed when a simulation is finished.
 pub(crate) const STATE: &str = "state";
@@ -55,28 +54,17 @@ pub(super) struct Server<'a> {
     pub(super) algorithm: &'a dyn Algorithm,
     pub(super) model: &'a Model,
     pub(super) shares: &'a Shares,
-    pub(super) test: Option<&'a Dataset>,
-    /// Part of it by which each client is judged.
-    pub(super) held_out: Option<&'a Shares>,
-    pub(super) threads: usize,
+    pub(super) evaluator: Evaluator<'a>,
     pub(super) store: &'a Store,
     pub(super) states: &'a Mutex<States>,
-    pub(super) maker: Option<&'a ShareMaker>,
-    pub(super) own: Option<&'a Own>,
     pub(super) record: RunRecord,
     pub(super) vectors: Vectors,
     /// The model of the best round so far, in a run that asks for it.
     pub(super) best: Option<Vector>,
-    pub(super) accumulators: Vec<Accumulator>,
-    /// The updates of the open round, where the combiner needs them all.
-    pub(super) spool: Option<Spool>,
+    pub(super) aggregation: Aggregation<'a>,
     pub(super) liars: Option<Liars>,
     /// Slowness of each client: its time for a step as a multiple of the usual one.
-    pub(super) slowness: Vec<f64>,
-    /// Mean of the buffer of a run without rounds, while its version is committed.
-    pub(super) ready: Option<Vectors>,
-    /// Updates that wait for the next version of such a run.
-    pub(super) buffer: Buffer,
+    slowness: Vec<f64>,
     /// Folder of what is in the making.
     pub(super) folder: PathBuf,
     pub(super) private: Option<PrivateRun<'a>>,
@@ -86,7 +74,6 @@ pub(super) struct Server<'a> {
     /// Clients that were put into quarantine since the last checkpoint.
     pub(super) quarantined: Vec<String>,
     pub(super) stop: Stop,
-    pub(super) trained_by: Option<&'a (OwnModels, OwnModel)>,
     /// Somebody who computes the server's step, where no formula says it.
     pub(super) beside: Option<&'a dyn ServerStep>,
     checkpoint: Duration,
@@ -107,7 +94,7 @@ pub(super) struct Opened {
     pub(super) privacy_plan: Option<Arc<PrivacyPlan>>,
     pub(super) secrets: Secrets,
     aggregator: Option<PrivateAggregator>,
-    maker: Option<ShareMaker>,
+    pub(super) maker: Option<ShareMaker>,
     record: RunRecord,
     vectors: Vectors,
     best: Option<Vector>,
@@ -209,28 +196,36 @@ impl Opened {
     /// The server over it.
     pub(super) fn server<'a>(&'a self, setup: &'a Setup) -> Result<Server<'a>, SimulationError> {
         let record = self.record.clone();
-        Ok(Server {
-            spec: Arc::new(setup.spec.clone()),
-            notes: setup.spec.notes_with(setup.train.schema()),
-            algorithm: self.algorithm.as_ref(),
+        let spec = Arc::new(setup.spec.clone());
+        let algorithm = self.algorithm.as_ref();
+        let folder = setup.folder.join(STATE);
+        let evaluator = Evaluator {
+            spec: Arc::clone(&spec),
+            algorithm,
             model: &self.model,
             shares: &self.shares,
             test: self.test.as_ref(),
             held_out: self.held_out.as_ref(),
             threads: setup.threads.max(1),
+            states: &self.states,
+            own: self.own.as_ref(),
+            trained_by: setup.own.as_deref(),
+        };
+        Ok(Server {
+            spec,
+            notes: setup.spec.notes_with(setup.train.schema()),
+            algorithm,
+            model: &self.model,
+            shares: &self.shares,
+            evaluator,
             store: &self.store,
             states: &self.states,
-            maker: self.maker.as_ref(),
-            own: self.own.as_ref(),
             vectors: self.vectors.clone(),
             best: self.best.clone(),
-            accumulators: Vec::new(),
-            spool: None,
+            aggregation: Aggregation::new(&setup.spec, algorithm, record.length as usize, folder.clone()),
             liars: Liars::of(&setup.spec, setup.clients, &setup.train)?,
             slowness: slowness(&setup.spec, setup.clients),
-            ready: None,
-            buffer: Buffer::default(),
-            folder: setup.folder.join(STATE),
+            folder,
             private: self
                 .aggregator
                 .as_ref()
@@ -242,7 +237,6 @@ impl Opened {
             bytes: (0, 0),
             quarantined: Vec::new(),
             stop: setup.stop.clone(),
-            trained_by: setup.own.as_deref(),
             beside: None,
             checkpoint: setup.checkpoint,
             written: Instant::now(),
@@ -293,13 +287,22 @@ impl Server<'_> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The evaluation of the committed model.
-    pub(super) fn committed_model(&self) -> EvaluateJob {
-        EvaluateJob {
-            spec: Arc::clone(&self.spec),
-            model: Arc::clone(&self.vectors[MODEL]),
-            buffers: self.vectors.get(BUFFERS).cloned(),
+    /// Milliseconds until the update of a client arrives that is asked now.
+    pub(super) fn duration(&mut self, client: usize, round: u64) -> u64 {
+        let time = |client| {
+            let steps = if let ModelSpec::Flat { .. } = self.spec.model {
+                1
+            } else {
+                let examples = self.shares.size(client);
+                u64::from(steps_of_round(&self.spec, self.algorithm, round, examples))
+            };
+            ((steps * STEP_MS) as f64 * self.slowness[client]).ceil() as u64
+        };
+        let own = time(client);
+        if !self.liars.as_mut().is_some_and(|liars| liars.ask(client, round)) {
+            return own;
         }
+        (0..self.shares.clients()).map(time).max().unwrap_or(STEP_MS) + 1
     }
 
     /// Makes durable what is committed, if it is time for it.

@@ -1,78 +1,79 @@
 //! An update arrives: vetted as the service vets it, then folded, kept or buffered.
 
-use super::{Drive, Millis, Step};
-use crate::training::{client_index, client_thread::Update, flow::kept};
-use algorithms::Vector;
+use super::agenda::Awaited;
+use crate::training::{SimulationError, client_index, client_thread::Update, flow::kept, server::Server};
 use coordinator::{
-    machine::{Decision, Event, Facts, Refusal},
+    machine::{Decision, Event, Facts, Machine, Millis, Refusal},
     vet_local,
 };
 use proto::v1::{ElementType, UploadHeader};
 use worker::message::vector_shapes;
 
-impl Drive<'_, '_> {
-    pub(super) fn deliver(
-        &mut self,
-        worker: String,
-        round: u64,
-        since: Millis,
-        update: Update,
-        base: Option<Vector>,
-    ) -> Step {
-        let Update { examples, steps, loss, upload, bytes, next } = update;
-        let upload = self.server.arriving(&worker, round, upload);
-        let seconds = (self.now - since) as f64 / 1_000.0;
-        let header = UploadHeader {
-            run: self.server.record.id.clone(),
-            round,
-            worker: worker.clone(),
-            vectors: vector_shapes(&upload, ElementType::F32),
-            digest: Vec::new(),
-            examples,
-            steps,
-            lr: self.server.spec.lr(round),
-            train_loss: loss,
-            seconds,
-            model: None,
-            summed: Vec::new(),
-        };
-        self.server.bytes.1 += bytes;
-        let length = self.server.record.length as usize;
-        let algorithm = self.server.algorithm;
-        let fold_facts = match vet_local(&header, &upload, &self.server.spec, algorithm, length) {
-            Ok(facts) => facts,
-            Err(Refusal { reason, detail }) => {
-                return self.handle(Event::Rejected { worker, round, reason, detail });
-            }
-        };
-        let told = !(self.server.spec.has_local_noise() || self.server.spec.has_shares());
-        let facts =
-            Facts { examples, train_loss: Some(loss).filter(|loss| told && loss.is_finite()), seconds };
-        if let Some(base) = base {
-            let kept = kept(&upload, steps, fold_facts.lr);
-            if self.machine.offer(&worker, round) == Decision::Accept {
-                self.server.buffer.push(upload, base);
-            }
-            return self.handle(Event::Stored { worker, round, facts, kept });
+/// Takes an update that arrives at `now`; gives the event that tells the machine of it.
+pub(super) fn deliver(
+    server: &mut Server<'_>,
+    machine: &Machine,
+    now: Millis,
+    awaited: Awaited,
+    update: Update,
+) -> Result<Event, SimulationError> {
+    let Awaited { worker, round, since, base } = awaited;
+    let Update { examples, steps, loss, upload, bytes, next } = update;
+    let upload = match (&mut server.liars, client_index(&worker)) {
+        (Some(liars), Some(client)) => liars.forge(client, round, upload),
+        _ => upload,
+    };
+    let seconds = (now - since) as f64 / 1_000.0;
+    let header = UploadHeader {
+        run: server.record.id.clone(),
+        round,
+        worker: worker.clone(),
+        vectors: vector_shapes(&upload, ElementType::F32),
+        digest: Vec::new(),
+        examples,
+        steps,
+        lr: server.spec.lr(round),
+        train_loss: loss,
+        seconds,
+        model: None,
+        summed: Vec::new(),
+    };
+    server.bytes.1 += bytes;
+    let length = server.record.length as usize;
+    let algorithm = server.algorithm;
+    let fold_facts = match vet_local(&header, &upload, &server.spec, algorithm, length) {
+        Ok(facts) => facts,
+        Err(Refusal { reason, detail }) => {
+            return Ok(Event::Rejected { worker, round, reason, detail });
         }
-        // Asked before folding: the machine's verdict is final, so the fold comes first.
-        if self.machine.offer(&worker, round) == Decision::Accept {
-            match self.server.add_to_sum(&upload, loss) {
-                Some(Err(Refusal { reason, detail })) => {
-                    return self.handle(Event::Rejected { worker, round, reason, detail });
-                }
-                Some(Ok(())) => {}
-                None => {
-                    let draws = self.machine.draws(&worker);
-                    self.server.fold(&worker, &upload, &fold_facts, draws)?;
-                }
-            }
-            if self.server.spec.has_client_state(algorithm)
-                && let Some(client) = client_index(&worker)
-            {
-                self.server.states().offer(client, round, next)?;
-            }
+    };
+    let told = !(server.spec.has_local_noise() || server.spec.has_shares());
+    let facts = Facts { examples, train_loss: Some(loss).filter(|loss| told && loss.is_finite()), seconds };
+    if let Some(base) = base {
+        let kept = kept(&upload, steps, fold_facts.lr);
+        if machine.offer(&worker, round) == Decision::Accept {
+            server.aggregation.buffer.push(upload, base);
         }
-        self.handle(Event::Update { worker, round, facts })
+        return Ok(Event::Stored { worker, round, facts, kept });
     }
+    // Asked before folding: the machine's verdict is final, so the fold comes first.
+    if machine.offer(&worker, round) == Decision::Accept {
+        let private = server.private.as_mut().zip(server.record.privacy.as_ref());
+        match private.and_then(|(private, state)| private.add(state, &upload, loss)) {
+            Some(Err(Refusal { reason, detail })) => {
+                return Ok(Event::Rejected { worker, round, reason, detail });
+            }
+            Some(Ok(())) => {}
+            None => {
+                let draws = machine.draws(&worker);
+                server.aggregation.fold(&worker, &upload, &fold_facts, draws)?;
+            }
+        }
+        if server.spec.has_client_state(algorithm)
+            && let Some(client) = client_index(&worker)
+        {
+            server.states().offer(client, round, next)?;
+        }
+    }
+    Ok(Event::Update { worker, round, facts })
 }

@@ -2,18 +2,26 @@
 //! waits in the buffer. It is written between two things that happen on the virtual clock; who was training
 //! trains again from the same model, so that the bytes are those of an undisturbed simulation.
 
-use super::{Awaited, Drive, Key, Millis, Step};
+use super::{
+    Step,
+    agenda::{Agenda, Awaited},
+};
 use crate::{
-    snapshot,
+    snapshot::{self, Pace},
     training::{
-        Setup, SimulationError, absent::Absent, client_index, client_name, client_thread::Order,
-        flow::Buffer, server::STATE,
+        Setup, SimulationError,
+        absent::Absent,
+        client_index, client_name,
+        client_thread::Order,
+        flow::Buffer,
+        job_queue::Key,
+        server::{STATE, Server},
     },
 };
 use algorithms::{MODEL, Vector, Vectors};
 use coordinator::{
     json,
-    machine::{Machine, Token},
+    machine::{Machine, Millis, Token},
     store::RunRecord,
 };
 use proto::digest::Digest;
@@ -109,6 +117,31 @@ impl Paused {
         self.facts.best.map(|at| self.vector(at))
     }
 
+    /// Puts back what was kept, and gives the machine; who was training is asked again.
+    pub(super) fn resume(self, server: &mut Server<'_>, agenda: &mut Agenda<'_>) -> Machine {
+        let updates = self.facts.buffer.iter().map(|(names, at)| (self.named(names), self.vector(*at)));
+        server.aggregation.buffer = Buffer::of(updates.collect());
+        for (key, Waiting { worker, round, since, base }) in &self.facts.awaited {
+            let Some(client) = client_index(worker) else { continue };
+            let base = self.vector(*base);
+            let order = Order {
+                client,
+                name: client_name(client),
+                round: *round,
+                lr: server.spec.lr(*round),
+                clip_norm: None,
+                down: Vectors::from([(MODEL.to_owned(), Arc::clone(&base))]),
+                recalled: Vec::new(),
+            };
+            let awaited = Awaited { worker: worker.clone(), round: *round, since: *since, base: Some(base) };
+            agenda.ask(*key, order, awaited);
+        }
+        let Facts { now, timers, orders, bytes, quarantined, .. } = self.facts;
+        (agenda.now, agenda.timers, agenda.orders) = (now, timers, orders);
+        (server.bytes, server.quarantined) = (bytes, quarantined);
+        self.machine
+    }
+
     fn vector(&self, at: usize) -> Vector {
         self.vectors.get(at).cloned().unwrap_or_default()
     }
@@ -140,65 +173,33 @@ impl Shelf {
     }
 }
 
-impl Drive<'_, '_> {
-    /// Between two things that happen: keeps where a run without rounds stands, when it is time or `now`.
-    pub(super) fn keep(&mut self, now: bool) -> Step {
-        let quiet = self.due.is_empty() && self.line.is_none() && self.ended.is_none();
-        if self.server.spec.asynchronous.is_none() || !quiet || !(now || self.pace.due()) {
-            return Ok(());
-        }
-        let mut shelf = Shelf::default();
-        let waiting = |(key, awaited): (&Key, &Awaited)| {
-            let Awaited { worker, round, since, base } = awaited;
-            let base = shelf.place(base.as_ref()?);
-            Some((*key, Waiting { worker: worker.clone(), round: *round, since: *since, base }))
-        };
-        let awaited = self.awaited.iter().filter_map(waiting).collect();
-        let buffered = |(upload, base): &(Vectors, Vector)| (shelf.names(upload), shelf.place(base));
-        let buffer = self.server.buffer.updates().iter().map(buffered).collect();
-        let path = self.server.folder.join("flow");
-        let failed = |error| SimulationError::file(&path, error);
-        let facts = Facts {
-            machine: json::write_machine(&self.machine).map_err(failed)?,
-            record: json::write_record(&self.server.record).map_err(failed)?,
-            now: self.now,
-            timers: self.timers.clone(),
-            awaited,
-            orders: self.orders,
-            server: shelf.names(&self.server.vectors),
-            buffer,
-            bytes: self.server.bytes,
-            quarantined: self.server.quarantined.clone(),
-            best: self.server.best.as_ref().map(|best| shelf.place(best)),
-        };
-        let facts = serde_json::to_string(&facts).map_err(failed)?;
-        let vectors: Vec<&[f32]> = shelf.vectors.iter().map(|vector| vector.as_slice()).collect();
-        self.pace.pay(|| snapshot::write(&path, &File { facts, vectors }))
-    }
-
-    /// Goes on with what was kept; who was training is asked again.
-    pub(super) fn go_on(&mut self, paused: Paused) {
-        let updates = paused.facts.buffer.iter().map(|(names, at)| (paused.named(names), paused.vector(*at)));
-        self.server.buffer = Buffer::of(updates.collect());
-        for (key, Waiting { worker, round, since, base }) in &paused.facts.awaited {
-            let Some(client) = client_index(worker) else { continue };
-            let base = paused.vector(*base);
-            let order = Order {
-                client,
-                name: client_name(client),
-                round: *round,
-                lr: self.server.spec.lr(*round),
-                clip_norm: None,
-                down: Vectors::from([(MODEL.to_owned(), Arc::clone(&base))]),
-                recalled: Vec::new(),
-            };
-            self.queue.push(*key, order);
-            self.keys.insert(worker.clone(), *key);
-            let awaited = Awaited { worker: worker.clone(), round: *round, since: *since, base: Some(base) };
-            self.awaited.insert(*key, awaited);
-        }
-        let Facts { now, timers, orders, bytes, quarantined, .. } = paused.facts;
-        (self.machine, self.now, self.timers, self.orders) = (paused.machine, now, timers, orders);
-        (self.server.bytes, self.server.quarantined) = (bytes, quarantined);
-    }
+/// Keeps where a run without rounds stands.
+pub(super) fn write(machine: &Machine, server: &Server<'_>, agenda: &Agenda<'_>, pace: &mut Pace) -> Step {
+    let mut shelf = Shelf::default();
+    let waiting = |(key, awaited): (&Key, &Awaited)| {
+        let Awaited { worker, round, since, base } = awaited;
+        let base = shelf.place(base.as_ref()?);
+        Some((*key, Waiting { worker: worker.clone(), round: *round, since: *since, base }))
+    };
+    let awaited = agenda.awaited.iter().filter_map(waiting).collect();
+    let buffered = |(upload, base): &(Vectors, Vector)| (shelf.names(upload), shelf.place(base));
+    let buffer = server.aggregation.buffer.updates().iter().map(buffered).collect();
+    let path = server.folder.join("flow");
+    let failed = |error| SimulationError::file(&path, error);
+    let facts = Facts {
+        machine: json::write_machine(machine).map_err(failed)?,
+        record: json::write_record(&server.record).map_err(failed)?,
+        now: agenda.now,
+        timers: agenda.timers.clone(),
+        awaited,
+        orders: agenda.orders,
+        server: shelf.names(&server.vectors),
+        buffer,
+        bytes: server.bytes,
+        quarantined: server.quarantined.clone(),
+        best: server.best.as_ref().map(|best| shelf.place(best)),
+    };
+    let facts = serde_json::to_string(&facts).map_err(failed)?;
+    let vectors: Vec<&[f32]> = shelf.vectors.iter().map(|vector| vector.as_slice()).collect();
+    pace.pay(|| snapshot::write(&path, &File { facts, vectors }))
 }

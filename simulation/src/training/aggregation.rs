@@ -1,0 +1,165 @@
+//! Updates on their way to the means of a round or version: folded as they come, spooled for a combiner that must see
+//! all of them, or buffered in a run without rounds.
+
+use super::{SimulationError, flow::Buffer};
+use algorithms::{
+    Algorithm, Vector, Vectors,
+    fold::{Accumulator, UploadFacts, accumulators_of, drain_into, fold_into},
+    staleness::mix,
+};
+use coordinator::{Spool, centre_name, fold_vector, machine::Buffered};
+use proto::spec::{AsyncSpec, RunSpec};
+use std::{path::PathBuf, sync::Arc};
+
+/// Updates that have arrived since the last commit.
+#[derive(Debug)]
+pub(super) struct Aggregation<'a> {
+    spec: &'a RunSpec,
+    algorithm: &'a dyn Algorithm,
+    /// Scalars of the model.
+    length: usize,
+    /// Folder of the spool.
+    folder: PathBuf,
+    accumulators: Vec<Accumulator>,
+    /// The updates of the open round, where the combiner needs them all.
+    spool: Option<Spool>,
+    /// Updates that wait for the next version of a run without rounds.
+    pub(super) buffer: Buffer,
+    /// Mean of the buffer, while its version is committed.
+    ready: Option<Vectors>,
+}
+
+impl<'a> Aggregation<'a> {
+    pub(super) fn new(
+        spec: &'a RunSpec,
+        algorithm: &'a dyn Algorithm,
+        length: usize,
+        folder: PathBuf,
+    ) -> Self {
+        Self {
+            spec,
+            algorithm,
+            length,
+            folder,
+            accumulators: Vec::new(),
+            spool: None,
+            buffer: Buffer::default(),
+            ready: None,
+        }
+    }
+
+    /// Forgets the updates of a round that is given up.
+    pub(super) fn drop_uploads(&mut self) {
+        self.accumulators.clear();
+        self.spool = None;
+    }
+
+    /// Adds an update to the means of the round.
+    pub(super) fn fold(
+        &mut self,
+        worker: &str,
+        upload: &Vectors,
+        facts: &UploadFacts,
+        draws: usize,
+    ) -> Result<(), SimulationError> {
+        let shapes = self.algorithm.upload(self.length);
+        if self.spec.spooled().is_some() {
+            let kept = self.keep(worker, shapes, upload, facts, draws);
+            return kept.map_err(|error| SimulationError::file(&self.folder, error));
+        }
+        if self.accumulators.is_empty() {
+            self.accumulators = accumulators_of(self.spec.folds(self.algorithm), &shapes);
+        }
+        for accumulator in &mut self.accumulators {
+            let x = &upload[accumulator.fold().from];
+            let factor = self.spec.combiner.map_or(1.0, |combiner| combiner.factor_of(x));
+            for _ in 0..draws {
+                let (sum, scale) = accumulator.parts(facts);
+                fold_vector(sum, x, scale * factor);
+            }
+        }
+        Ok(())
+    }
+
+    fn keep(
+        &mut self,
+        worker: &str,
+        shapes: Vec<(&'static str, usize)>,
+        upload: &Vectors,
+        facts: &UploadFacts,
+        draws: usize,
+    ) -> std::io::Result<()> {
+        let spool = match &mut self.spool {
+            Some(spool) => spool,
+            None => self.spool.insert(Spool::create(&self.folder, shapes)?),
+        };
+        let parts: Vec<&[f32]> = upload.values().map(|vector| vector.as_slice()).collect();
+        spool.add(worker, *facts, draws, &parts)
+    }
+
+    /// Means of the round or version, which leaves nothing folded. `server`: the server's vectors, with the combiner's centres.
+    pub(super) fn means(&mut self, server: &Vectors) -> Result<Vectors, SimulationError> {
+        if let (Some(combiner), Some(spool)) = (self.spec.spooled(), self.spool.take()) {
+            let centre = |fold: &str| server.get(&centre_name(fold)).cloned();
+            let combined = spool.combine(&combiner, &self.spec.folds(self.algorithm), centre);
+            return combined.map_err(|error| SimulationError::Failed(error.to_string()));
+        }
+        if let Some(ready) = self.ready.take() {
+            return Ok(ready);
+        }
+        Ok(self.drained())
+    }
+
+    /// Means of the updates that were folded.
+    fn drained(&mut self) -> Vectors {
+        let mut means = Vectors::new();
+        for accumulator in &mut self.accumulators {
+            let name = accumulator.fold().into.to_owned();
+            let Some((sum, unit)) = accumulator.drain() else { continue };
+            let mut mean = vec![0.0; sum.len()];
+            drain_into(&mut mean, sum, unit);
+            means.insert(name, Arc::new(mean));
+        }
+        means
+    }
+
+    /// Makes the mean of the buffer the next one that [`Self::means`] gives.
+    pub(super) fn close_buffer(&mut self, rules: &AsyncSpec, buffered: &[Buffered], model: &Vector) {
+        self.ready = Some(self.of_buffer(rules, buffered, model));
+    }
+
+    /// The mean of the buffer, which is empty after that; `buffered` is what the machine knows of it.
+    fn of_buffer(&mut self, rules: &AsyncSpec, buffered: &[Buffered], model: &Vector) -> Vectors {
+        let updates = self.buffer.take();
+        assert_eq!(updates.len(), buffered.len(), "the machine counts what was stored");
+        let weight = |one: &Buffered| rules.weight(one.staleness);
+        match rules {
+            AsyncSpec::FedBuff { .. } => {
+                let shapes = self.algorithm.upload(self.length);
+                if self.accumulators.is_empty() {
+                    self.accumulators = accumulators_of(self.spec.folds(self.algorithm), &shapes);
+                }
+                for accumulator in &mut self.accumulators {
+                    for ((upload, _), one) in updates.iter().zip(buffered) {
+                        let x = &upload[accumulator.fold().from];
+                        let factor = self.spec.combiner.map_or(1.0, |combiner| combiner.factor_of(x));
+                        let (sum, scale) = accumulator.parts(&one.fold_facts());
+                        fold_into(sum, x, scale * (factor * weight(one)));
+                    }
+                }
+                self.drained()
+            }
+            AsyncSpec::FedAsync { .. } => {
+                let mut means = Vectors::new();
+                for (fold, ((upload, base), one)) in
+                    self.spec.folds(self.algorithm).iter().zip(updates.into_iter().zip(buffered))
+                {
+                    let mut change = upload[fold.from].to_vec();
+                    mix(&mut change, &base, model, weight(one) as f32);
+                    means.insert(fold.into.to_owned(), Arc::new(change));
+                }
+                means
+            }
+        }
+    }
+}
