@@ -3,7 +3,6 @@
 
 use super::{
     network::{Parcel, Upload},
-    working::Worker,
     world::World,
 };
 use crate::schedules::Vice;
@@ -15,7 +14,19 @@ const NO_JOB: JobId = JobId(u64::MAX);
 /// Copies in a flood.
 const FLOOD: u32 = 20;
 
-impl Worker {
+/// The means of a worker to do harm.
+#[derive(Debug)]
+pub(super) struct Saboteur {
+    worker: usize,
+    /// Earlier uploads, of a worker that replays them.
+    sent: Vec<Upload>,
+}
+
+impl Saboteur {
+    pub(super) fn new(worker: usize) -> Self {
+        Self { worker, sent: Vec::new() }
+    }
+
     /// Sends what a vice makes of an upload; `offers` counts how often the job has offered.
     pub(super) fn misbehave(
         &mut self,
@@ -30,14 +41,14 @@ impl Worker {
             Vice::Mute => return,
             Vice::Flood => {
                 for _ in 1..FLOOD {
-                    world.send_from(self.number, &beside(&upload));
+                    world.send_from(self.worker, &beside(&upload));
                 }
             }
             Vice::Replay => {
                 // Earlier rounds only: of two honest uploads for one round, which counts is no harm.
                 let round = upload.header.round;
                 for old in self.sent.iter().filter(|old| old.header.round < round) {
-                    world.send_from(self.number, &beside(old));
+                    world.send_from(self.worker, &beside(old));
                 }
                 if self.sent.last().is_none_or(|last| last.header.round != round) {
                     self.sent.push(upload.clone());
@@ -47,7 +58,7 @@ impl Worker {
             Vice::Rounds => upload.header.round = upload.header.round.wrapping_sub(1),
             vice => spoil(vice, &mut upload),
         }
-        world.send_from(self.number, &Parcel::Upload(id, Box::new(upload)));
+        world.send_from(self.worker, &Parcel::Upload(id, Box::new(upload)));
     }
 }
 

@@ -40,54 +40,52 @@ const PAUSE: Millis = 6_000;
 /// The coordinator dies after so many of its next actions at most.
 const FUSE: Millis = 12;
 
-impl World {
-    /// Plans the next fault of that kind, unless faults have stopped by then.
-    fn plan(&mut self, fault: Fault) {
-        let faults = &self.schedule.faults;
-        let rate = match fault {
-            Fault::Cut(_) => faults.cuts,
-            Fault::Partition => faults.partitions,
-            Fault::WorkerCrash(_) => faults.worker_crashes,
-            Fault::DiskLoss(_) => faults.disk_losses,
-            Fault::DiskFull(_) => faults.full_disks,
-            Fault::Slow(_) => faults.slow,
-            Fault::Stuck(_) => faults.stuck,
-            Fault::CoordinatorCrash => faults.coordinator_crashes,
-            Fault::StoreFailure => faults.store_failures,
-            Fault::SyncFailure => faults.sync_failures,
-            Fault::Backup => faults.restores,
-            Fault::Pause => faults.pauses,
-            Fault::WorkerBack(_) | Fault::CoordinatorBack | Fault::Restore | Fault::Resume => return,
-        };
-        if let Some(wait) = self.dice.wait(rate)
-            && self.now + wait < self.schedule.faults.until
-        {
-            self.after(wait, Happening::Fault(fault));
-        }
+/// Plans the next fault of that kind, unless faults have stopped by then.
+fn plan(world: &mut World, fault: Fault) {
+    let faults = &world.schedule.faults;
+    let rate = match fault {
+        Fault::Cut(_) => faults.cuts,
+        Fault::Partition => faults.partitions,
+        Fault::WorkerCrash(_) => faults.worker_crashes,
+        Fault::DiskLoss(_) => faults.disk_losses,
+        Fault::DiskFull(_) => faults.full_disks,
+        Fault::Slow(_) => faults.slow,
+        Fault::Stuck(_) => faults.stuck,
+        Fault::CoordinatorCrash => faults.coordinator_crashes,
+        Fault::StoreFailure => faults.store_failures,
+        Fault::SyncFailure => faults.sync_failures,
+        Fault::Backup => faults.restores,
+        Fault::Pause => faults.pauses,
+        Fault::WorkerBack(_) | Fault::CoordinatorBack | Fault::Restore | Fault::Resume => return,
+    };
+    if let Some(wait) = world.dice.wait(rate)
+        && world.now + wait < world.schedule.faults.until
+    {
+        world.after(wait, Happening::Fault(fault));
     }
+}
 
-    /// Draws when a failure that begins now is mended: at the latest when all faults stop.
-    fn mended(&mut self) -> Millis {
-        let most = self.schedule.faults.down_ms;
-        (self.now + self.dice.between(50, most)).min(self.schedule.faults.until)
-    }
+/// Draws when a failure that begins now is mended: at the latest when all faults stop.
+fn mended(world: &mut World) -> Millis {
+    let most = world.schedule.faults.down_ms;
+    (world.now + world.dice.between(50, most)).min(world.schedule.faults.until)
+}
 
-    /// Cuts up to half of the workers off, in one direction or in both.
-    fn partition(&mut self) {
-        self.report.incidents.partitions += 1;
-        let until = self.mended();
-        let directions: &[usize] = match self.dice.between(0, 3) {
-            0 => &[UP],
-            1 => &[DOWN],
-            _ => &[UP, DOWN],
-        };
-        for worker in 0..self.schedule.workers {
-            if self.dice.unit() < 0.5 {
-                for direction in directions {
-                    self.network.block(worker, *direction, until);
-                }
-                self.note(&format!("w{worker}: cut off in {directions:?} until {until}"));
+/// Cuts up to half of the workers off, in one direction or in both.
+fn partition(world: &mut World) {
+    world.report.incidents.partitions += 1;
+    let until = mended(world);
+    let directions: &[usize] = match world.dice.between(0, 3) {
+        0 => &[UP],
+        1 => &[DOWN],
+        _ => &[UP, DOWN],
+    };
+    for worker in 0..world.schedule.workers {
+        if world.dice.unit() < 0.5 {
+            for direction in directions {
+                world.network.block(worker, *direction, until);
             }
+            world.note(&format!("w{worker}: cut off in {directions:?} until {until}"));
         }
     }
 }
@@ -121,7 +119,7 @@ impl Worker {
 
     fn fill_disk(&mut self, world: &mut World) {
         world.report.incidents.full_disks += 1;
-        self.disk_full_until = world.mended();
+        self.disk_full_until = mended(world);
         world.excused.insert(self.number);
         world.note(&format!("{}: the disk takes no writes", self.name));
     }
@@ -130,19 +128,19 @@ impl Worker {
 impl Federation {
     pub(super) fn plan_faults(&mut self) {
         for worker in 0..self.workers.len() {
-            self.world.plan(Fault::Cut(worker));
-            self.world.plan(Fault::WorkerCrash(worker));
-            self.world.plan(Fault::DiskLoss(worker));
-            self.world.plan(Fault::DiskFull(worker));
-            self.world.plan(Fault::Slow(worker));
-            self.world.plan(Fault::Stuck(worker));
+            plan(&mut self.world, Fault::Cut(worker));
+            plan(&mut self.world, Fault::WorkerCrash(worker));
+            plan(&mut self.world, Fault::DiskLoss(worker));
+            plan(&mut self.world, Fault::DiskFull(worker));
+            plan(&mut self.world, Fault::Slow(worker));
+            plan(&mut self.world, Fault::Stuck(worker));
         }
-        self.world.plan(Fault::Partition);
-        self.world.plan(Fault::CoordinatorCrash);
-        self.world.plan(Fault::StoreFailure);
-        self.world.plan(Fault::Pause);
-        self.world.plan(Fault::SyncFailure);
-        self.world.plan(Fault::Backup);
+        plan(&mut self.world, Fault::Partition);
+        plan(&mut self.world, Fault::CoordinatorCrash);
+        plan(&mut self.world, Fault::StoreFailure);
+        plan(&mut self.world, Fault::Pause);
+        plan(&mut self.world, Fault::SyncFailure);
+        plan(&mut self.world, Fault::Backup);
     }
 
     /// Lets a fault happen, and plans the next one of its kind.
@@ -155,7 +153,7 @@ impl Federation {
                     world.cut(id);
                 }
             }
-            Fault::Partition => world.partition(),
+            Fault::Partition => partition(world),
             Fault::WorkerCrash(worker) => workers[worker].down(world),
             Fault::DiskLoss(worker) => {
                 // A run whose workers have all lost their state cannot go on, and says so.
@@ -181,11 +179,11 @@ impl Federation {
             }
             Fault::CoordinatorBack => {
                 coordinator.up(world);
-                return world.plan(Fault::CoordinatorCrash);
+                return plan(world, Fault::CoordinatorCrash);
             }
             Fault::StoreFailure => {
                 world.report.incidents.store_failures += 1;
-                coordinator.store.fails_until = world.mended();
+                coordinator.store.fails_until = mended(world);
                 world.note("the store takes no writes");
             }
             Fault::SyncFailure => {
@@ -210,7 +208,7 @@ impl Federation {
             }
             Fault::Pause | Fault::Resume => return self.operate(fault),
         }
-        world.plan(fault);
+        plan(world, fault);
     }
 
     /// An operator pauses the run, or resumes it.
@@ -231,7 +229,7 @@ impl Federation {
         coordinator.machine(world, Event::Command(Command::Resume));
         // No answer: the operator does not know, and asks again.
         if coordinator.is_up() && !coordinator.is_stalled() {
-            world.plan(Fault::Pause);
+            plan(world, Fault::Pause);
         } else {
             world.after(500, Happening::Fault(fault));
         }

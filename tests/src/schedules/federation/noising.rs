@@ -4,17 +4,17 @@
 //!
 //! The toy data have no records: under DP-SGD the local run, which differs each time, stands for noisy steps.
 
-use super::{
-    working::{Step, Worker},
-    world::World,
-};
+use super::{working::Step, world::World};
 use crate::schedules::{Mutation, invariants};
 use algorithms::{Vectors, seed};
 use privacy::{Journal, sampler::Key};
-use proto::v1::DeclineReason;
-use std::sync::Arc;
+use proto::digest::Digest;
+use std::{collections::BTreeMap, sync::Arc};
 use training::{LocalNoise, PrivacyPlan, ShareMaker, UploadPrivacy};
-use worker::{client_state::Pending, message::Assignment, session::JobId};
+use worker::{
+    client_state::{Durable, Pending},
+    message::Assignment,
+};
 
 /// Parts of a private run that all of its workers share.
 #[derive(Debug)]
@@ -36,7 +36,35 @@ impl Sealing {
     }
 }
 
-impl Worker {
+/// Outcome of a write to a worker's ledger.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Payment {
+    /// The upload is paid for.
+    Done,
+    /// Half of the line is written.
+    Half,
+    DiskFull,
+}
+
+/// A worker's part of a private run, all of which survives its process.
+#[derive(Debug)]
+pub(super) struct Noising {
+    /// Name of the worker.
+    name: String,
+    sealing: Arc<Sealing>,
+    /// Number of local runs so far, each with a secret of its own.
+    keys: u64,
+    /// Privacy ledger as the disk has it.
+    ledger: String,
+    /// Uploads that have left the worker in a run with its noise, by round and basis.
+    left: BTreeMap<(u64, Digest), Digest>,
+}
+
+impl Noising {
+    pub(super) fn new(name: String, sealing: Arc<Sealing>) -> Self {
+        Self { name, sealing, keys: 0, ledger: String::new(), left: BTreeMap::new() }
+    }
+
     /// Draws the secret of a local run, which no other has.
     fn draw_key(&mut self, from: u64) -> Key {
         self.keys += 1;
@@ -71,9 +99,16 @@ impl Worker {
     }
 
     /// Pays as `worker::ledger` does. A write is not atomic: a worker may die after half of the line.
-    pub(super) fn pay(&mut self, world: &mut World, id: JobId, order: &Assignment, whole: bool) {
-        let pending = self.job.as_ref().and_then(|job| job.offered.as_ref());
-        let (Some(pending), Some(plan)) = (pending, &self.sealing.plan) else { return };
+    /// `None`: the run has nothing to pay for, or the ledger cannot be read.
+    pub(super) fn pay(
+        &mut self,
+        world: &mut World,
+        order: &Assignment,
+        pending: &Pending,
+        whole: bool,
+        is_disk_full: bool,
+    ) -> Option<Payment> {
+        let plan = self.sealing.plan.as_ref()?;
         let spec = plan.spec();
         let (mut text, mut journal) = match Journal::parse(&self.ledger) {
             Ok(journal) => (String::new(), journal),
@@ -81,16 +116,19 @@ impl Worker {
                 let journal = Journal::open(&world.spec.data.name, spec.unit(), spec.adjacency());
                 (journal.export(), journal)
             }
-            Err(error) => return world.require("left", Err(format!("{}: {error}", self.name))),
+            Err(error) => {
+                world.require("left", Err(format!("{}: {error}", self.name)));
+                return None;
+            }
         };
         let (run, round) = (world.run.as_str(), order.round + 1);
         let by_round = world.has(Mutation::PayByRound) && journal.paid(run, round);
         let digest = pending.digest.to_string();
         let line = journal.pay_once(run, round, plan.cost().clone(), &digest);
         let line = line.expect("the event is one of the ledger's unit").filter(|_| !by_round);
-        let Some(line) = line else { return self.later(world, id, Step::Offer, 1) };
-        if world.now < self.disk_full_until {
-            return self.decline(world, id, order, DeclineReason::Privacy, "the disk is full".to_owned());
+        let Some(line) = line else { return Some(Payment::Done) };
+        if is_disk_full {
+            return Some(Payment::DiskFull);
         }
         text.push_str(&line);
         let (first, rest) = text.split_at(text.len() / 2);
@@ -101,15 +139,11 @@ impl Worker {
             self.ledger.truncate(complete);
             self.ledger.push_str(if whole { &text } else { first });
         }
-        if whole {
-            return self.later(world, id, Step::Offer, 1);
-        }
-        let wait = world.dice.between(1, 40);
-        self.later(world, id, Step::Paid, wait);
+        Some(if whole { Payment::Done } else { Payment::Half })
     }
 
     /// Checks an upload that leaves the worker: it must be paid for, and one that cannot be made again otherwise.
-    pub(super) fn check_left(&mut self, world: &mut World, pending: &Pending) {
+    pub(super) fn check_left(&mut self, world: &mut World, pending: &Pending, disk: &Durable) {
         let Sealing { plan, maker } = self.sealing.as_ref();
         if plan.is_none() && maker.is_none() {
             return;
@@ -118,7 +152,7 @@ impl Worker {
             world.require("left", invariants::left(&self.name, &pending.digest, &self.ledger));
         }
         let key = (pending.round, pending.basis);
-        let stored = self.disk.pending.as_ref().map(|pending| &pending.digest);
+        let stored = disk.pending.as_ref().map(|pending| &pending.digest);
         let checked = invariants::sealed(&self.name, &pending.digest, stored, self.left.get(&key));
         world.require("sealed", checked);
         self.left.insert(key, pending.digest);

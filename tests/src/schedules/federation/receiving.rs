@@ -5,19 +5,34 @@
 use super::{
     Happening,
     network::Parcel,
-    serving::Coordinator,
+    process::Process,
+    releases::Releases,
     sessions::name,
+    store::Store,
     uploads::{Call, shapes},
     world::World,
 };
 use crate::schedules::{Mutation, invariants};
-use coordinator::machine::{Action, Decision, Event, Facts, Kept, Refusal};
+use coordinator::{
+    machine::{Decision, Event, Facts, Kept, Refusal},
+    store::RunRecord,
+};
 use proto::v1::RejectReason;
 
-impl Coordinator {
+/// Parts of the coordinator that an upload touches. Its methods give the event for the machine, if there is one.
+pub(super) struct Receiver<'a> {
+    /// Number of the coordinator's deaths.
+    pub(super) life: u32,
+    pub(super) record: &'a RunRecord,
+    pub(super) process: &'a mut Process,
+    pub(super) store: &'a mut Store,
+    pub(super) releases: &'a mut Releases,
+}
+
+impl Receiver<'_> {
     /// Answers a header by what the machine would say.
-    pub(super) fn offered(&mut self, world: &mut World, call: Call) {
-        let Some(machine) = &self.process.machine else { return };
+    pub(super) fn offered(&mut self, world: &mut World, call: Call) -> Option<(Call, Event)> {
+        let machine = self.process.machine.as_ref()?;
         match machine.offer(&name(call.worker), call.upload.header.round) {
             Decision::Accept => {
                 let wait = world.dice.between(0, 100);
@@ -31,12 +46,16 @@ impl Coordinator {
                     self.answer(world, &call, Decision::Duplicate);
                 }
             }
-            Decision::Reject(refusal) => self.refuse(world, &call, refusal),
+            Decision::Reject(refusal) => {
+                let event = rejection(world, &call, refusal);
+                return Some((call, event));
+            }
         }
+        None
     }
 
     /// Takes a whole payload.
-    pub(super) fn deliver(&mut self, world: &mut World, call: &Call) {
+    pub(super) fn deliver(&mut self, world: &mut World, call: &Call) -> Option<Event> {
         let (header, values) = (&call.upload.header, &call.upload.values);
         let (algorithm, length) = (world.algorithm.as_ref(), world.schedule.dimension);
         let vetted = coordinator::vet(header, values, &world.spec, algorithm, length);
@@ -47,9 +66,9 @@ impl Coordinator {
             if world.has(Mutation::CountRejected) && values.len() == due {
                 let _ = self.add(world, call);
             }
-            return self.refuse(world, call, refusal);
+            return Some(rejection(world, call, refusal));
         }
-        let Some(machine) = &self.process.machine else { return };
+        let machine = self.process.machine.as_ref()?;
         let (worker, round) = (name(call.worker), header.round);
         let facts =
             Facts { examples: header.examples, train_loss: Some(header.train_loss), seconds: header.seconds };
@@ -61,52 +80,38 @@ impl Coordinator {
         if machine.ongoing().is_some() {
             let digest = self.store.put_update(values.clone());
             let kept = Kept { digest, steps: header.steps, lr: header.lr };
-            return self.conclude(world, call, Event::Stored { worker, round, facts, kept });
+            return Some(Event::Stored { worker, round, facts, kept });
         }
         if wanted {
             if world.report.violation.is_some() {
-                return;
+                return None;
             }
             if let Err(refusal) = self.add(world, call) {
-                return self.refuse(world, call, refusal);
+                return Some(rejection(world, call, refusal));
             }
             self.process.uploads.accept(worker.clone(), call);
         }
-        self.conclude(world, call, Event::Update { worker, round, facts });
+        Some(Event::Update { worker, round, facts })
     }
 
     /// Adds an update to the open round.
     fn add(&mut self, world: &World, call: &Call) -> Result<(), Refusal> {
         let uploads = &mut self.process.uploads;
-        self.releases.add(&self.record, uploads, call).unwrap_or_else(|| {
+        self.releases.add(self.record, uploads, call).unwrap_or_else(|| {
             uploads.fold(world, call);
             Ok(())
         })
     }
 
-    fn refuse(&mut self, world: &mut World, call: &Call, refusal: Refusal) {
-        let Refusal { reason, detail } = refusal;
-        let reason = if world.has(Mutation::BlameEverybody) { RejectReason::Facts } else { reason };
-        let round = call.upload.header.round;
-        self.conclude(world, call, Event::Rejected { worker: name(call.worker), round, reason, detail });
-    }
-
-    /// Tells the machine, answers the worker, then does the rest.
-    fn conclude(&mut self, world: &mut World, call: &Call, event: Event) {
-        let actions = self.decide(world, event);
-        let decision = actions.iter().find_map(|action| match action {
-            Action::Verdict { decision, .. } => Some(decision.clone()),
-            _ => None,
-        });
-        if let Some(decision) = decision {
-            self.answer(world, call, decision);
-        }
-        self.act(world, actions);
-        self.process.check_quarantine(world, &self.store);
-    }
-
-    fn answer(&mut self, world: &mut World, call: &Call, decision: Decision) {
-        self.process.check_verdict(world, &self.store, &name(call.worker), &decision);
+    /// Sends a verdict.
+    pub(super) fn answer(&mut self, world: &mut World, call: &Call, decision: Decision) {
+        self.process.check_verdict(world, self.store, &name(call.worker), &decision);
         world.send(call.connection, &Parcel::Verdict(call.job, decision));
     }
+}
+
+fn rejection(world: &World, call: &Call, refusal: Refusal) -> Event {
+    let Refusal { reason, detail } = refusal;
+    let reason = if world.has(Mutation::BlameEverybody) { RejectReason::Facts } else { reason };
+    Event::Rejected { worker: name(call.worker), round: call.upload.header.round, reason, detail }
 }

@@ -5,6 +5,7 @@ use super::{
     Happening,
     faults::Fault,
     process::{Process, check_evaluation},
+    receiving::Receiver,
     releases::Releases,
     store::Store,
     uploads::{Call, Uploads},
@@ -187,14 +188,41 @@ impl Coordinator {
                     }
                 }
                 Input::Timer(at, token) => self.fire(world, at, token),
-                Input::Offer(call) => self.offered(world, *call),
+                Input::Offer(call) => {
+                    if let Some((call, event)) = self.receiver().offered(world, *call) {
+                        self.conclude(world, &call, event);
+                    }
+                }
                 Input::Payload(call) if self.process.machine.as_ref().is_some_and(Machine::holds_back) => {
                     self.process.held.push(*call);
                 }
-                Input::Payload(call) => self.deliver(world, &call),
+                Input::Payload(call) => {
+                    if let Some(event) = self.receiver().deliver(world, &call) {
+                        self.conclude(world, &call, event);
+                    }
+                }
                 Input::Committed(record) => self.committed(world, *record),
             }
         }
+    }
+
+    fn receiver(&mut self) -> Receiver<'_> {
+        let Self { life, record, process, store, releases, .. } = self;
+        Receiver { life: *life, record, process, store, releases }
+    }
+
+    /// Tells the machine of an upload, answers the worker, then does the rest.
+    fn conclude(&mut self, world: &mut World, call: &Call, event: Event) {
+        let actions = self.decide(world, event);
+        let decision = actions.iter().find_map(|action| match action {
+            Action::Verdict { decision, .. } => Some(decision.clone()),
+            _ => None,
+        });
+        if let Some(decision) = decision {
+            self.receiver().answer(world, call, decision);
+        }
+        self.act(world, actions);
+        self.process.check_quarantine(world, &self.store);
     }
 
     /// Asks the machine.

@@ -3,8 +3,9 @@
 
 use super::{
     Happening,
+    byzantine::Saboteur,
     network::{Parcel, Upload},
-    noising::Sealing,
+    noising::{Noising, Payment, Sealing},
     serving::Coordinator,
     world::World,
 };
@@ -15,7 +16,7 @@ use proto::{
     digest::Digest,
     v1::{DeclineReason, ElementType},
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use worker::{
     client_state::{Durable, Facts, Pending, Verdict},
     message::{Assignment, Command, Say, upload_header},
@@ -66,11 +67,11 @@ pub(super) enum Step {
 }
 
 #[derive(Debug)]
-pub(super) struct Job {
+struct Job {
     id: JobId,
     work: Work,
     /// Update that is offered until there is a verdict.
-    pub(super) offered: Option<Box<Pending>>,
+    offered: Option<Box<Pending>>,
     offers: u32,
     /// Offers in calm times, to a coordinator that could have answered.
     ignored: u32,
@@ -92,20 +93,13 @@ pub(super) struct Worker {
     /// Client state of a disk that was lost.
     pub(super) ghost: Option<Durable>,
     pub(super) disk_full_until: Millis,
-    /// Privacy ledger as the disk has it.
-    pub(super) ledger: String,
     /// Rounds that it has heard of, which survives it.
     pub(super) heard: u64,
-    /// Number of local runs so far, each with a secret of its own.
-    pub(super) keys: u64,
-    pub(super) sealing: Arc<Sealing>,
-    /// Uploads that have left it in a run with its noise, by round and basis.
-    pub(super) left: BTreeMap<(u64, Digest), Digest>,
-    /// Earlier uploads, of a worker that replays them.
-    pub(super) sent: Vec<Upload>,
+    noising: Noising,
+    saboteur: Saboteur,
     pub(super) mood: Mood,
     session: Option<Session>,
-    pub(super) job: Option<Job>,
+    job: Option<Job>,
     objective: Quadratic,
 }
 
@@ -115,18 +109,15 @@ impl Worker {
         let objective = Quadratic::new(world.schedule.seed, &name, world.schedule.dimension);
         Self {
             number,
+            noising: Noising::new(name.clone(), sealing),
+            saboteur: Saboteur::new(number),
             name,
             life: 0,
             memory: None,
             disk: Durable::default(),
             ghost: None,
             disk_full_until: 0,
-            ledger: String::new(),
             heard: 0,
-            keys: 0,
-            sealing,
-            left: BTreeMap::new(),
-            sent: Vec::new(),
             mood: Mood::Well,
             session: None,
             job: None,
@@ -224,7 +215,7 @@ impl Worker {
         }
     }
 
-    pub(super) fn later(&self, world: &mut World, job: JobId, step: Step, wait: Millis) {
+    fn later(&self, world: &mut World, job: JobId, step: Step, wait: Millis) {
         world.after(wait, Happening::Job { worker: self.number, life: self.life, job, step });
     }
 
@@ -316,7 +307,7 @@ impl Worker {
         }
     }
 
-    pub(super) fn decline(
+    fn decline(
         &mut self,
         world: &mut World,
         id: JobId,
@@ -388,7 +379,7 @@ impl Worker {
             seconds: Duration::from_millis(world.now).as_secs_f64(),
         };
         let mut finished = algorithm.finish(run, &down, &state);
-        self.seal(world, order, &mut finished.upload);
+        self.noising.seal(world, order, &mut finished.upload);
         let facts = Facts { train_loss: told_loss(world, &finished.upload), ..facts };
         let digest = Digest::of(&bytes(&finished.upload));
         let (round, basis) = (order.round, order.basis());
@@ -406,8 +397,25 @@ impl Worker {
         if let Some(job) = &mut self.job {
             job.offered = pending;
         }
-        let step = self.before_offer(world);
+        let step = self.noising.before_offer(world);
         self.later(world, id, step, 1);
+    }
+
+    /// Writes half of the ledger's line for the upload, or all of it.
+    fn pay(&mut self, world: &mut World, id: JobId, order: &Assignment, whole: bool) {
+        let Some(pending) = self.job.as_ref().and_then(|job| job.offered.as_ref()) else { return };
+        let is_disk_full = world.now < self.disk_full_until;
+        match self.noising.pay(world, order, pending, whole, is_disk_full) {
+            Some(Payment::Done) => self.later(world, id, Step::Offer, 1),
+            Some(Payment::Half) => {
+                let wait = world.dice.between(1, 40);
+                self.later(world, id, Step::Paid, wait);
+            }
+            Some(Payment::DiskFull) => {
+                self.decline(world, id, order, DeclineReason::Privacy, "the disk is full".to_owned());
+            }
+            None => {}
+        }
     }
 
     fn offer(&mut self, world: &mut World, coordinator: &Coordinator, id: JobId) {
@@ -430,11 +438,11 @@ impl Worker {
             world.report.incidents.retries += 1;
         }
         world.note(&format!("{}: offers round {} for the {offers}. time", self.name, pending.round));
-        self.check_left(world, &pending);
+        self.noising.check_left(world, &pending, &self.disk);
         let upload = self.packed(world, &pending);
         match vice {
             None => world.send(connection, &Parcel::Upload(id, Box::new(upload))),
-            Some(vice) => self.misbehave(world, id, vice, offers, upload),
+            Some(vice) => self.saboteur.misbehave(world, id, vice, offers, upload),
         }
     }
 
