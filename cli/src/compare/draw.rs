@@ -94,26 +94,24 @@ impl Axis<'_> {
     }
 }
 
-impl Comparison {
-    /// The picture as SVG. Where no run has an accuracy, it shows the first metric that the runs have.
-    pub(crate) fn draw(&self, what: What, target: Option<f64>) -> Result<String, Failure> {
-        let lines = || self.rows.iter().flat_map(|row| &row.runs).flat_map(|run| &run.lines);
-        let names: BTreeSet<&String> = lines().flat_map(|line| line.named.keys()).collect();
-        let is_judged = what != What::HeldOut || lines().any(|line| line.eval_accuracy.is_some());
-        let named = names.first().filter(|_| !is_judged);
-        let axis = named.map_or(Axis::Accuracy(what), |name| Axis::Named(name));
-        let all = self.rows.iter().map(|row| (row.label.as_str(), curve(row, axis)));
-        // Runs without personal models have no curve of them.
-        let curves: Vec<(&str, Vec<Point>)> = all.filter(|(_, points)| !points.is_empty()).collect();
-        if curves.is_empty() {
-            let text = "no run was evaluated, so there is nothing to draw";
-            return Err(Failure::new(Code::Failed, text));
-        }
-        let mut text = String::new();
-        draw(&mut text, &curves, axis, target)
-            .map_err(|error| Failure::internal(format!("cannot draw: {error}")))?;
-        Ok(text)
+/// The picture as SVG. Where no run has an accuracy, it shows the first metric that the runs have.
+pub(crate) fn svg(compared: &Comparison, what: What, target: Option<f64>) -> Result<String, Failure> {
+    let lines = || compared.rows.iter().flat_map(|row| &row.runs).flat_map(|run| &run.lines);
+    let names: BTreeSet<&String> = lines().flat_map(|line| line.named.keys()).collect();
+    let is_judged = what != What::HeldOut || lines().any(|line| line.eval_accuracy.is_some());
+    let named = names.first().filter(|_| !is_judged);
+    let axis = named.map_or(Axis::Accuracy(what), |name| Axis::Named(name));
+    let all = compared.rows.iter().map(|row| (row.label.as_str(), curve(row, axis)));
+    // Runs without personal models have no curve of them.
+    let curves: Vec<(&str, Vec<Point>)> = all.filter(|(_, points)| !points.is_empty()).collect();
+    if curves.is_empty() {
+        let text = "no run was evaluated, so there is nothing to draw";
+        return Err(Failure::new(Code::Failed, text));
     }
+    let mut text = String::new();
+    draw(&mut text, &curves, axis, target)
+        .map_err(|error| Failure::internal(format!("cannot draw: {error}")))?;
+    Ok(text)
 }
 
 /// Rounds done, and the value over the seeds that were evaluated there.

@@ -9,7 +9,7 @@ mod report;
 mod sheet;
 mod theory;
 
-pub(crate) use draw::What;
+pub(crate) use draw::{What, svg};
 pub(crate) use group::Comparison;
 pub(crate) use report::Question;
 
@@ -104,7 +104,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     };
     let report = compared.report(&question)?;
     if let Some(file) = &args.plot {
-        let drawn = compared.draw(args.of, args.target)?;
+        let drawn = svg(&compared, args.of, args.target)?;
         output::write_file(file, true, &[drawn.as_bytes()])?;
     }
     compared.doubts().into_iter().chain(report.notes()).for_each(output::note);

@@ -299,7 +299,7 @@ mod tests {
     use super::*;
     use crate::{
         by_class::by_class,
-        compare::{group::tests::run, read::Run},
+        compare::{What, group::tests::run, read::Run, svg},
     };
     use simulation::evaluation::Confusion;
 
@@ -367,7 +367,7 @@ mod tests {
         assert_eq!(heading[4..], ["MAE, worst tenth of clients"]);
         assert_eq!((report.notes(), &report.json()[0]["against"]), (Vec::new(), &Value::Null));
         assert_eq!(report.json()[1]["against"]["metric"], "mae");
-        assert!(compared.draw(crate::compare::What::HeldOut, None).unwrap().contains("mae"));
+        assert!(svg(&compared, What::HeldOut, None).unwrap().contains("mae"));
     }
 
     #[test]

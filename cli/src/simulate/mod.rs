@@ -155,8 +155,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         let compared = compare::Comparison::read(&outcome.folders)?;
         let plot = args.out.join("comparison.svg");
         // Runs that are not evaluated have nothing to draw.
-        let drawn = compared
-            .draw(compare::What::HeldOut, None)
+        let drawn = compare::svg(&compared, compare::What::HeldOut, None)
             .and_then(|picture| output::write_file(&plot, true, &[picture.as_bytes()]))
             .map(|()| format!("\n\n{}", plot.display()));
         if !args.json {
