@@ -77,14 +77,14 @@ enum Ask {
         #[arg(long)]
         secret: bool,
         #[command(flatten)]
-        place: secure::Place,
+        place: secure::LocalWorker,
     },
     /// Lets the worker on this machine accept another one's new key, once its owner has confirmed it by telephone
     Trust {
         /// The other worker
         name: String,
         #[command(flatten)]
-        place: secure::Place,
+        place: secure::LocalWorker,
     },
 }
 

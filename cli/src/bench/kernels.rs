@@ -40,7 +40,7 @@ pub(crate) struct Args {
     parameters: Size,
     /// cpu, cuda or cuda:N
     #[arg(long, value_name = "DEVICE", default_value = "cpu")]
-    device: Place,
+    device: DeviceChoice,
     /// Threads of the CPU
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=512))]
     threads: u16,
@@ -54,12 +54,12 @@ pub(crate) struct Args {
 
 /// Device that kernels run on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum DeviceChoice {
     Cpu,
     Cuda(usize),
 }
 
-impl FromStr for Place {
+impl FromStr for DeviceChoice {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -73,7 +73,7 @@ impl FromStr for Place {
 }
 
 /// A device, and how often a kernel runs between two looks at the clock.
-struct Bench<'a, K> {
+struct KernelTimer<'a, K> {
     args: &'a Args,
     kernels: K,
     name: String,
@@ -83,22 +83,24 @@ struct Bench<'a, K> {
 /// Checks, measures and prints.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let needed = args.parameters.get() * MEMORY_BYTES as u64;
-    if args.device == Place::Cpu && process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
+    if args.device == DeviceChoice::Cpu
+        && process::available_memory().is_some_and(|free| needed > free / 10 * 9)
+    {
         let message =
             format!("{} parameters need about {}: choose fewer", args.parameters.get(), table::bytes(needed));
         return Err(Failure::new(Code::Failed, message));
     }
     match args.device {
-        Place::Cpu => {
+        DeviceChoice::Cpu => {
             let kernels = Cpu::new(args.threads.into());
-            Bench { args, kernels, name: format!("cpu, {} threads", args.threads), runs: 1 }.measure()
+            KernelTimer { args, kernels, name: format!("cpu, {} threads", args.threads), runs: 1 }.measure()
         }
-        Place::Cuda(ordinal) => {
+        DeviceChoice::Cuda(ordinal) => {
             let device = Device::open(ordinal, default_folder()).map_err(failed)?;
             let name = device.name().to_owned();
             let kernels = Cuda::new(Arc::clone(&device)).map_err(failed)?;
             // Launches and waits are far shorter than the work of so many.
-            let vectors = Bench { args, kernels, name, runs: 10 }.measure();
+            let vectors = KernelTimer { args, kernels, name, runs: 10 }.measure();
             let noise = noise::measure(args, &device);
             vectors.and(noise)
         }
@@ -111,7 +113,7 @@ fn failed(error: DeviceError) -> Failure {
     Failure::new(Code::Failed, format!("{error}; {hint}"))
 }
 
-impl<K: VectorKernels> Bench<'_, K> {
+impl<K: VectorKernels> KernelTimer<'_, K> {
     fn measure(&self) -> Result<(), Failure> {
         let checked = check(&self.kernels, CHECKED).map_err(failed)?;
         let mut memory =
@@ -224,11 +226,11 @@ mod tests {
 
     #[test]
     fn places_have_names() {
-        assert_eq!("cpu".parse(), Ok(Place::Cpu));
-        assert_eq!("cuda".parse(), Ok(Place::Cuda(0)));
-        assert_eq!("cuda:3".parse(), Ok(Place::Cuda(3)));
+        assert_eq!("cpu".parse(), Ok(DeviceChoice::Cpu));
+        assert_eq!("cuda".parse(), Ok(DeviceChoice::Cuda(0)));
+        assert_eq!("cuda:3".parse(), Ok(DeviceChoice::Cuda(3)));
         for wrong in ["gpu", "cuda:", "cuda:x", ""] {
-            let reason = wrong.parse::<Place>().unwrap_err();
+            let reason = wrong.parse::<DeviceChoice>().unwrap_err();
             assert!(reason.contains("cuda:N"), "{reason}");
         }
     }

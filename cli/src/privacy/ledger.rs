@@ -32,7 +32,7 @@ enum What {
         #[arg(long, default_value = "1e-5", value_parser = super::setting::delta)]
         delta: f64,
         #[command(flatten)]
-        place: Place,
+        place: LedgerSource,
         #[command(flatten)]
         remote: Remote,
     },
@@ -47,7 +47,7 @@ enum What {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        place: Place,
+        place: LedgerSource,
         #[command(flatten)]
         remote: Remote,
     },
@@ -59,7 +59,7 @@ enum What {
         #[arg(long)]
         reason: String,
         #[command(flatten)]
-        place: Place,
+        place: LedgerSource,
         #[command(flatten)]
         remote: Remote,
     },
@@ -67,13 +67,13 @@ enum What {
 
 /// Folder of the ledgers.
 #[derive(Debug, clap::Args)]
-struct Place {
+struct LedgerSource {
     /// State directory of a worker, whose own ledgers these are, instead of a coordinator
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
 }
 
-impl Place {
+impl LedgerSource {
     /// The ledger of that name; all without one.
     async fn journals(&self, dataset: Option<&str>, remote: &Remote) -> Result<Vec<Journal>, Failure> {
         let Some(dir) = &self.state_dir else {
@@ -149,7 +149,12 @@ async fn answer(what: What) -> Result<(), Failure> {
     }
 }
 
-async fn show(dataset: Option<&str>, delta: f64, place: &Place, remote: &Remote) -> Result<(), Failure> {
+async fn show(
+    dataset: Option<&str>,
+    delta: f64,
+    place: &LedgerSource,
+    remote: &Remote,
+) -> Result<(), Failure> {
     let journals = place.journals(dataset, remote).await?;
     if remote.json {
         return journals.iter().try_for_each(|journal| output::line(as_json(journal, delta)));

@@ -78,7 +78,7 @@ impl std::fmt::Display for Holder {
 
 /// State of a point's folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum ClaimState {
     /// Nobody runs it.
     Free,
     /// A process failed in it: why, and when by the clock of the file system.
@@ -98,17 +98,17 @@ pub(super) struct Claimant {
     began: Option<SystemTime>,
     watch: Duration,
     /// Files of silent processes, and what was seen of them first.
-    watched: Mutex<BTreeMap<PathBuf, Sight>>,
+    watched: Mutex<BTreeMap<PathBuf, Heartbeat>>,
 }
 
 /// The time of a file, and when it was looked at.
 #[derive(Debug, Clone, Copy)]
-struct Sight {
+struct Heartbeat {
     touched: Option<SystemTime>,
     at: Instant,
 }
 
-impl Sight {
+impl Heartbeat {
     fn of(path: &Path) -> Self {
         // Opening a file makes network file systems ask for its facts anew.
         let touched = File::open(path).and_then(|file| file.metadata()?.modified()).ok();
@@ -152,14 +152,14 @@ fn path_of(folder: &Path, number: u64) -> PathBuf {
 }
 
 /// Looks who runs a point, and changes nothing.
-pub(super) fn standing(folder: &Path) -> Standing {
-    let Ok(Some(number)) = newest(folder) else { return Standing::Free };
+pub(super) fn state_of(folder: &Path) -> ClaimState {
+    let Ok(Some(number)) = newest(folder) else { return ClaimState::Free };
     look(folder, &path_of(folder, number))
 }
 
-fn look(folder: &Path, path: &Path) -> Standing {
+fn look(folder: &Path, path: &Path) -> ClaimState {
     // A file that is gone belonged to a point that is finished.
-    let Ok(mut file) = OpenOptions::new().read(true).write(true).open(path) else { return Standing::Free };
+    let Ok(mut file) = OpenOptions::new().read(true).write(true).open(path) else { return ClaimState::Free };
     let mut locked = file.try_lock();
     for _ in 1..LOOKS {
         if matches!(locked, Err(TryLockError::WouldBlock)) {
@@ -171,27 +171,27 @@ fn look(folder: &Path, path: &Path) -> Standing {
     let _ = file.read_to_string(&mut text);
     let holder: Option<Holder> = serde_json::from_str(&text).ok();
     if matches!(locked, Err(TryLockError::WouldBlock)) {
-        return Standing::Taken(holder.unwrap_or_default());
+        return ClaimState::Taken(holder.unwrap_or_default());
     }
     let touched = file.metadata().and_then(|facts| facts.modified());
     match holder.as_ref().and_then(|holder| holder.left.as_deref()) {
-        Some("") => return Standing::Free,
+        Some("") => return ClaimState::Free,
         Some(why) => {
             let when = touched.unwrap_or(SystemTime::UNIX_EPOCH);
-            return Standing::Failed { why: why.to_owned(), when };
+            return ClaimState::Failed { why: why.to_owned(), when };
         }
         None => {}
     }
     let boot = Holder::this().boot;
     let is_neighbour = holder.as_ref().is_some_and(|holder| !boot.is_empty() && holder.boot == boot);
     if locked.is_ok() && is_neighbour {
-        return Standing::Free;
+        return ClaimState::Free;
     }
     let holder = holder.unwrap_or_default();
     // Others may look, too.
     drop(file);
     let age = touched.and_then(|touched| Ok(time_in(folder)?.duration_since(touched).unwrap_or_default()));
-    if age.is_ok_and(|age| age > SILENCE) { Standing::Silent(holder) } else { Standing::Taken(holder) }
+    if age.is_ok_and(|age| age > SILENCE) { ClaimState::Silent(holder) } else { ClaimState::Taken(holder) }
 }
 
 impl Claimant {
@@ -207,7 +207,7 @@ impl Claimant {
     ///
     /// # Errors
     /// If the folder cannot be written.
-    pub(super) fn take(&self, folder: &Path) -> Result<Result<Claim, Standing>, Failure> {
+    pub(super) fn take(&self, folder: &Path) -> Result<Result<Claim, ClaimState>, Failure> {
         let cannot = |error: std::io::Error| {
             let text = format!("{}: {error}; choose another --out", folder.display());
             Failure::new(Code::Create, text)
@@ -215,8 +215,8 @@ impl Claimant {
         fs::create_dir_all(folder).map_err(cannot)?;
         loop {
             let last = newest(folder).map_err(cannot)?;
-            if let Some(standing) = last.and_then(|last| self.against(folder, &path_of(folder, last))) {
-                return Ok(Err(standing));
+            if let Some(state) = last.and_then(|last| self.against(folder, &path_of(folder, last))) {
+                return Ok(Err(state));
             }
             let mine = last.map_or(0, |last| last + 1);
             let path = path_of(folder, mine);
@@ -243,15 +243,15 @@ impl Claimant {
     }
 
     /// Reason not to take a point whose newest file this is.
-    fn against(&self, folder: &Path, path: &Path) -> Option<Standing> {
+    fn against(&self, folder: &Path, path: &Path) -> Option<ClaimState> {
         match look(folder, path) {
-            Standing::Free => None,
-            Standing::Failed { when, .. } if self.began.is_none_or(|began| when <= began) => None,
-            Standing::Silent(holder) => {
+            ClaimState::Free => None,
+            ClaimState::Failed { when, .. } if self.began.is_none_or(|began| when <= began) => None,
+            ClaimState::Silent(holder) => {
                 let known = self.watched().get(path).copied();
                 let Some(first) = known else {
-                    self.watched().insert(path.to_owned(), Sight::of(path));
-                    return Some(Standing::Silent(holder));
+                    self.watched().insert(path.to_owned(), Heartbeat::of(path));
+                    return Some(ClaimState::Silent(holder));
                 };
                 output::note(format!(
                     "{}: {holder} seems to be dead; waiting for a sign of life",
@@ -261,27 +261,27 @@ impl Claimant {
                     return None;
                 }
                 if self.stop.is_due() {
-                    return Some(Standing::Silent(holder));
+                    return Some(ClaimState::Silent(holder));
                 }
                 self.watched().remove(path);
-                Some(Standing::Taken(holder))
+                Some(ClaimState::Taken(holder))
             }
-            standing => Some(standing),
+            state => Some(state),
         }
     }
 
-    fn watched(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Sight>> {
+    fn watched(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Heartbeat>> {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for a sign of life until the time for it is over.
-    fn stays_silent(&self, path: &Path, first: Sight) -> bool {
+    fn stays_silent(&self, path: &Path, first: Heartbeat) -> bool {
         loop {
-            let sight = Sight::of(path);
-            if sight.touched != first.touched || self.stop.is_due() {
+            let beat = Heartbeat::of(path);
+            if beat.touched != first.touched || self.stop.is_due() {
                 return false;
             }
-            if sight.at.duration_since(first.at) >= self.watch {
+            if beat.at.duration_since(first.at) >= self.watch {
                 return true;
             }
             thread::sleep(self.watch / WATCH_LOOKS);
@@ -379,11 +379,13 @@ mod tests {
         let folder = folder.path();
         let first = taken(folder).unwrap();
         assert!(taken(folder).is_none());
-        assert!(matches!(standing(folder), Standing::Taken(holder) if holder.process == std::process::id()));
+        assert!(
+            matches!(state_of(folder), ClaimState::Taken(holder) if holder.process == std::process::id())
+        );
         first.give_back("no memory");
-        assert!(matches!(standing(folder), Standing::Failed { why, .. } if why == "no memory"));
+        assert!(matches!(state_of(folder), ClaimState::Failed { why, .. } if why == "no memory"));
         taken(folder).unwrap().give_back("");
-        assert_eq!(standing(folder), Standing::Free);
+        assert_eq!(state_of(folder), ClaimState::Free);
         // A process that dies gives nothing back, but its lock ends.
         drop(taken(folder).unwrap());
         let last = taken(folder).unwrap();
@@ -397,10 +399,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let (_, other) = elsewhere(folder, Duration::ZERO);
-        assert_eq!(process().take(folder).unwrap().unwrap_err(), Standing::Taken(other.clone()));
+        assert_eq!(process().take(folder).unwrap().unwrap_err(), ClaimState::Taken(other.clone()));
         let (path, _) = elsewhere(folder, SILENCE + BEAT);
         let process = process();
-        assert_eq!(process.take(folder).unwrap().unwrap_err(), Standing::Silent(other), "watched from here");
+        assert_eq!(
+            process.take(folder).unwrap().unwrap_err(),
+            ClaimState::Silent(other),
+            "watched from here"
+        );
         assert!(process.take(folder).unwrap().is_ok());
         assert!(path_of(folder, 5).exists() && !path.exists());
     }
@@ -411,10 +417,10 @@ mod tests {
         let folder = folder.path();
         let (path, other) = elsewhere(folder, SILENCE * 2);
         let process = process();
-        assert!(matches!(process.take(folder).unwrap(), Err(Standing::Silent(_))));
+        assert!(matches!(process.take(folder).unwrap(), Err(ClaimState::Silent(_))));
         let file = File::options().write(true).open(&path).unwrap();
         file.set_modified(time_in(folder).unwrap() - SILENCE * 2 + BEAT).unwrap();
-        assert_eq!(process.take(folder).unwrap().unwrap_err(), Standing::Taken(other));
+        assert_eq!(process.take(folder).unwrap().unwrap_err(), ClaimState::Taken(other));
     }
 
     #[test]
@@ -422,7 +428,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (path, other) = elsewhere(folder.path(), SILENCE * 2);
         renew(&File::options().read(true).write(true).open(&path).unwrap()).unwrap();
-        assert_eq!(standing(folder.path()), Standing::Taken(other));
+        assert_eq!(state_of(folder.path()), ClaimState::Taken(other));
     }
 
     #[test]
@@ -438,7 +444,7 @@ mod tests {
         tick();
         taken(&point).unwrap().give_back("no memory");
         let refused = early.take(&point).unwrap().unwrap_err();
-        assert!(matches!(refused, Standing::Failed { why, .. } if why == "no memory"));
+        assert!(matches!(refused, ClaimState::Failed { why, .. } if why == "no memory"));
         tick();
         assert!(Claimant::new(Some(parent.path()), Stop::default()).take(&point).unwrap().is_ok());
     }

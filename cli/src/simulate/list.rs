@@ -2,7 +2,7 @@
 
 use super::{
     Args,
-    claims::{self, Standing},
+    claims::{self, ClaimState},
     point::SUMMARY,
     sweep::Sweep,
 };
@@ -38,11 +38,11 @@ fn state(folder: &Path, rounds: u64) -> Value {
         return json!({"state": "finished", "round": summary["rounds"], "rounds": rounds, "accuracy": accuracy});
     }
     let done = read("metrics.jsonl").map_or(0, |text| text.lines().count());
-    let (state, detail) = match claims::standing(folder) {
-        Standing::Taken(holder) => ("running", Some(holder.to_string())),
-        Standing::Failed { why, .. } => ("failed", Some(why)),
-        Standing::Free | Standing::Silent(_) if done > 0 => ("interrupted", None),
-        Standing::Free | Standing::Silent(_) => ("waiting", None),
+    let (state, detail) = match claims::state_of(folder) {
+        ClaimState::Taken(holder) => ("running", Some(holder.to_string())),
+        ClaimState::Failed { why, .. } => ("failed", Some(why)),
+        ClaimState::Free | ClaimState::Silent(_) if done > 0 => ("interrupted", None),
+        ClaimState::Free | ClaimState::Silent(_) => ("waiting", None),
     };
     json!({"state": state, "round": done, "rounds": rounds, "detail": detail})
 }

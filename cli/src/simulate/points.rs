@@ -3,7 +3,7 @@
 
 use super::{
     Args, Library,
-    claims::{Claimant, Standing},
+    claims::{ClaimState, Claimant},
     data::Loaded,
     own, point,
     sweep::{Point, Sweep},
@@ -58,8 +58,8 @@ struct Done<'a> {
     report: &'a mut (dyn FnMut(&Value) -> Result<(), Failure> + Send),
 }
 
-/// Outcome of a turn.
-enum Turn {
+/// Outcome of an attempt to run a point.
+enum Attempt {
     Finished(Value),
     /// Another process runs the point.
     Elsewhere,
@@ -135,21 +135,21 @@ impl Work<'_> {
                 return;
             }
             let Some(place) = self.turns().next() else { return };
-            let turn = match self.turn(place) {
-                Ok(Turn::Elsewhere) => {
+            let attempt = match self.attempt(place) {
+                Ok(Attempt::Elsewhere) => {
                     self.turns().is_elsewhere(place);
                     continue;
                 }
-                Ok(Turn::Silent) => {
+                Ok(Attempt::Silent) => {
                     self.turns().is_silent(place);
                     continue;
                 }
-                Ok(Turn::Finished(summary)) => Ok(summary),
+                Ok(Attempt::Finished(summary)) => Ok(summary),
                 Err(failure) => Err(failure),
             };
             let at = self.order[place];
             let mut done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
-            let fatal = match turn {
+            let fatal = match attempt {
                 Ok(summary) => (done.report)(&summary).map(|()| done.finished.push(at)).err(),
                 // The point is counted among those that are not finished.
                 Err(failure) if failure.code == Code::Unfinished => None,
@@ -177,23 +177,23 @@ impl Work<'_> {
     }
 
     /// Runs a point, or what is missing of it, unless another process does.
-    fn turn(&self, place: usize) -> Result<Turn, Failure> {
+    fn attempt(&self, place: usize) -> Result<Attempt, Failure> {
         let folder = self.args.folder(self.points, self.order[place]);
         if folder.join(point::SUMMARY).exists() {
-            return self.one(place).map(Turn::Finished);
+            return self.one(place).map(Attempt::Finished);
         }
         let claim = match self.claimant.take(&folder)? {
             Ok(claim) => claim,
-            Err(Standing::Silent(_)) => return Ok(Turn::Silent),
-            Err(Standing::Failed { why, .. }) => return Err(Failure::new(Code::Failed, why)),
-            Err(Standing::Taken(holder)) if !self.is_sweep() => {
+            Err(ClaimState::Silent(_)) => return Ok(Attempt::Silent),
+            Err(ClaimState::Failed { why, .. }) => return Err(Failure::new(Code::Failed, why)),
+            Err(ClaimState::Taken(holder)) if !self.is_sweep() => {
                 let text = format!(
                     "{}: {holder} simulates here; wait until it has ended, or choose another --out",
                     folder.display()
                 );
                 return Err(Failure::new(Code::Create, text));
             }
-            Err(_) => return Ok(Turn::Elsewhere),
+            Err(_) => return Ok(Attempt::Elsewhere),
         };
         let run = self.one(place);
         let code = run.as_ref().err().map(|failure| failure.code);
@@ -215,7 +215,7 @@ impl Work<'_> {
                 }
             }
         }
-        run.map(Turn::Finished)
+        run.map(Attempt::Finished)
     }
 
     fn one(&self, place: usize) -> Result<Value, Failure> {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// A worker on this machine, whether it runs or not.
 #[derive(Debug, clap::Args)]
-pub(super) struct Place {
+pub(super) struct LocalWorker {
     /// Its configuration; absent: the environment, and the default state directory
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -20,7 +20,7 @@ pub(super) struct Place {
     state_dir: Option<PathBuf>,
 }
 
-impl Place {
+impl LocalWorker {
     fn worker(&self) -> Result<::worker::Config, Failure> {
         let layers = match &self.config {
             Some(file) => Layers::read(file)?,
@@ -37,7 +37,7 @@ pub(super) fn secret() -> Result<(), Failure> {
 }
 
 /// Prints by what others know a worker, or by what owners compare their secrets.
-pub(super) fn show_fingerprint(place: &Place, of_secret: bool) -> Result<(), Failure> {
+pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool) -> Result<(), Failure> {
     let config = place.worker()?;
     if !of_secret {
         return output::line(fingerprint(&config.state_dir).map_err(failed)?);
@@ -49,7 +49,7 @@ pub(super) fn show_fingerprint(place: &Place, of_secret: bool) -> Result<(), Fai
 }
 
 /// Accepts the new key of a worker, which its owner has confirmed.
-pub(super) fn trust(place: &Place, name: &str) -> Result<(), Failure> {
+pub(super) fn trust(place: &LocalWorker, name: &str) -> Result<(), Failure> {
     let config = place.worker()?;
     if let Some(file) = config.secure.and_then(|secure| secure.known) {
         let text = format!(
