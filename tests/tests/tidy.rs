@@ -3,7 +3,13 @@
 //! list of complaints, with samples that it must catch, since a check that cannot fail is worse than
 //! none: one believes it.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    process::Command,
+};
 
 /// Its samples of bad code are not bad code.
 const THIS: &str = "tests/tests/tidy.rs";
@@ -80,6 +86,7 @@ const CHECKS: &[Check] = &[
         good: &[("cli/src/a.rs", "//! Why.\n"), ("proto/a.proto", "// Why.\nsyntax = \"proto3\";")],
     },
     Check { find: files_are_short, bad: &[], good: &[] },
+    Check { find: methods_stay_together, bad: &[], good: &[] },
     Check {
         find: parameters_have_names,
         bad: &[
@@ -192,6 +199,45 @@ fn tests_do_not_count_as_production_lines() {
     assert!(files_are_short(&file("cli/src/a.rs", tested)).is_empty());
     let early = "#[cfg(test)]\nuse a::b;\n".to_owned() + &lines(601);
     assert!(!files_are_short(&file("cli/src/a.rs", early)).is_empty());
+}
+
+#[test]
+fn methods_of_one_type_stand_in_at_most_two_files() {
+    let two = [
+        ("cli/src/a/mod.rs", "pub(crate) struct A<T>(T);\nimpl<T> A<T> {}"),
+        ("cli/src/a/b.rs", "impl A<u8> {}"),
+    ];
+    let is_caught = |more: &[(&str, &str)]| {
+        let file = |(path, text): &(&str, &str)| File { path: (*path).into(), text: (*text).into() };
+        !methods_stay_together(&two.iter().chain(more).map(file).collect::<Vec<_>>()).is_empty()
+    };
+    let bad: &[&[(&str, &str)]] = &[
+        &[("cli/src/a/c.rs", "impl A<u16> {}")],
+        &[("cli/src/c.rs", "impl<T: Fn() -> Vec<u8>> a::A<T> {}")],
+        &[("cli/src/a/c.rs", "impl<T> A<T>\nwhere\n    T: for<'a> B<'a>,\n{\n}")],
+        &[("cli/src/a/c.rs", "impl A<u16> {}"), ("cli/src/a/d/e.rs", "enum A {}")],
+        &[
+            ("tests/src/a.rs", "enum A {}\nimpl A {}"),
+            ("tests/src/b.rs", "impl A {}"),
+            ("tests/src/c.rs", "impl A {}"),
+        ],
+    ];
+    let good: &[&[(&str, &str)]] = &[
+        &[],
+        &[("cli/src/a/c.rs", "impl<T> Drop for A<T> {}\nimpl<T> A<T>\n    for B<T>\n{\n}\nimpl Ab {}")],
+        &[("cli/src/a/tests.rs", "impl A<u16> {}"), ("cli/tests/a.rs", "impl A<u16> {}")],
+        &[("cli/src/a/c.rs", "#[cfg(test)]\nmod tests {\n    impl A<u16> {}\n}")],
+        &[("cli/src/renamed.rs", "impl A<u16> {}")],
+        &[("cli/src/a/c.rs", "struct A;\nimpl A {}")],
+        &[("cli/src/c.rs", "enum A {}\nimpl A {}"), ("cli/src/c/d.rs", "impl A {}")],
+        &[("worker/src/a/c.rs", "impl A {}")],
+    ];
+    for sample in bad {
+        assert!(is_caught(sample), "not caught: {sample:?}");
+    }
+    for sample in good {
+        assert!(!is_caught(sample), "caught: {sample:?}");
+    }
 }
 
 // === The files ===
@@ -445,6 +491,73 @@ fn files_are_short(files: &[File]) -> Vec<String> {
         .filter(|(_, n)| *n > 600)
         .map(|(path, n)| format!("{path}: {n} production lines, at most 600"))
         .collect()
+}
+
+/// A type whose methods need a third file has too many fields: split its data, not its `impl`.
+fn methods_stay_together(files: &[File]) -> Vec<String> {
+    let counts = |file: &&File| {
+        let exempt = ["/tests/", "/tests.rs", "/renamed.rs"].iter().any(|part| file.path.contains(part));
+        is_rust(&file.path) && file.path.contains("/src/") && !exempt
+    };
+    let mut definitions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for file in files.iter().filter(counts) {
+        for name in file.text.lines().filter_map(defined_type) {
+            definitions.entry(name).or_default().push(&file.path);
+        }
+    }
+    let mut types: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
+    for file in files.iter().filter(counts) {
+        // Blocks of test modules are indented, and so are not found.
+        let starts =
+            file.text.match_indices("impl").filter(|(at, _)| *at == 0 || file.text[..*at].ends_with('\n'));
+        for name in starts.filter_map(|(at, word)| inherent_type(&file.text[at + word.len()..])) {
+            let home = nearest_definition(&file.path, definitions.get(name).map_or(&[], Vec::as_slice));
+            types.entry((home, name)).or_default().insert(&file.path);
+        }
+    }
+    let spread = types.into_iter().filter(|(_, paths)| paths.len() > 2);
+    spread
+        .map(|((home, name), paths)| format!("{home}: `impl {name}` stands in {paths:?}, at most two files"))
+        .collect()
+}
+
+/// The name that a text begins with.
+fn identifier(text: &str) -> &str {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
+}
+
+/// The struct or enum that a line defines at the top of its module.
+fn defined_type(line: &str) -> Option<&str> {
+    let (before, rest) = line.split_once("struct ").or_else(|| line.split_once("enum "))?;
+    (before.is_empty() || before.starts_with("pub")).then(|| identifier(rest))
+}
+
+/// The type of the block that follows the word `impl`; `None` if it implements a trait.
+fn inherent_type(block: &str) -> Option<&str> {
+    let header = block.split('{').next()?.split("\nwhere").next()?;
+    let mut depth = 0;
+    let (start, _) = header.char_indices().find(|(at, c)| {
+        match c {
+            '<' => depth += 1,
+            '>' if !header[..*at].ends_with('-') => depth -= 1,
+            _ => {}
+        }
+        depth == 0 && c.is_whitespace()
+    })?;
+    let named = header[start..].trim();
+    let path = named.split('<').next()?;
+    (!names(named, "for")).then(|| identifier(path.rsplit("::").next().unwrap_or(path)))
+}
+
+/// The definition in the same crate whose module is nearest to a file's; the crate if it has none, as for generated types.
+fn nearest_definition<'a>(path: &'a str, definitions: &[&'a str]) -> &'a str {
+    let module = |path: &'a str| {
+        path.trim_end_matches(".rs").split('/').filter(|part| !["mod", "lib", "main"].contains(part))
+    };
+    let common = |other| module(path).zip(module(other)).take_while(|(a, b)| a == b).count();
+    let in_crate = definitions.iter().copied().filter(|other| common(other) > 0);
+    let nearest = in_crate.max_by_key(|other| (common(other), Reverse(module(other).count())));
+    nearest.unwrap_or_else(|| path.split('/').next().unwrap_or(path))
 }
 
 /// A tuple among a function's parameters is a struct that has no name yet.
