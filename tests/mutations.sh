@@ -56,17 +56,17 @@ mutant() {
 }
 
 machine=coordinator/src/machine
-mutant "a counted update is accepted again" $machine/mod.rs \
+mutant "a counted update is accepted again" $machine/open_round.rs \
     's/(Some\(Member::Counted\(_\)\) => Decision::)Duplicate/$1Accept/' 'invariant: "(once|aggregate)"'
 mutant "an old deadline closes a round that was opened again" $machine/mod.rs \
     's/self.now >= self.open.deadline_at/true/' 'invariant: "patient"'
 mutant "a worker is asked again after its update was folded" $machine/lifecycle.rs \
-    's/Some\(Member::Counted\(_\) \| Member::Declined/Some(Member::Counted(_)) => self.assign(worker, out),\n Some(Member::Declined/' \
+    's/Some\(Member::Counted\(_\) \| Member::Declined/Some(Member::Counted(_)) => self.attempts().assign(worker, out),\n Some(Member::Declined/' \
     'invariant: "balance"'
 mutant "everybody is told that it was counted" $machine/lifecycle.rs \
     's/let included = matches!\(member, Member::Counted\(_\)\);/let included = true;/' \
     'invariant: "(confirmed|balance|nothing is lost)"'
-mutant "substitutes are asked before the disk knows them" $machine/lifecycle.rs \
+mutant "substitutes are asked before the disk knows them" $machine/attempts.rs \
     's/(self.open.enlist\(substitutes\);\n)        out.push\(Action::Persist\);/$1/' 'invariant: "announced"'
 mutant "a round is closed without those it counted" coordinator/src/closing.rs \
     's/record.count\(round, counted\);/record.count(round, &[]);/' 'invariant: "(balance|nothing is lost)"'
@@ -75,7 +75,7 @@ mutant "a round is closed without its newcomers" coordinator/src/closing.rs \
     'invariant: "balance"'
 mutant "a committed buffer is counted again" coordinator/src/store/record.rs \
     's/if committed \{/if false {/' 'invariant: "(counted|versions)"'
-mutant "a deadline is not armed again" $machine/lifecycle.rs \
+mutant "a deadline is not armed again" $machine/attempts.rs \
     's/(let stuck = self.stuck_among\(&members\);\n)        self.open.arm_deadline\([^;]*;\n/$1/' 'invariant: "armed"'
 mutant "rejections are not counted" $machine/roster.rs 's/\*strikes \+= 1;/*strikes += 0;/' \
     'invariant: "quarantine"'

@@ -2,21 +2,21 @@
 //! the next one follows, until the run ends.
 
 use super::{
-    Action, Decision, End, Evaluated, Facts, Kept, Machine, Member, Millis, Phase, Refusal, Token,
+    Action, Counted, Decision, End, Evaluated, Facts, Kept, Machine, Member, Phase, Refusal, Token,
+    attempts::Attempts,
     open_round::ATTEMPTS,
     pace::Pace,
+    secure::{self, Unmasking},
     states::Decline,
+    summed,
     tasks::{Next, Tasks},
 };
 use algorithms::{cohort, fold::UPLOADS_MAX};
 use proto::{
     digest::Digest,
     event::RunEvent,
-    v1::{AbandonReason, RejectReason},
+    v1::{AbandonReason, DeclineReason, RejectReason},
 };
-
-/// Pause before all members who have refused are asked again.
-const PAUSE: Millis = 2_000;
 
 /// Workers that come and go.
 impl Machine {
@@ -37,7 +37,7 @@ impl Machine {
                         out.push(Action::Publish(RunEvent::WorkerReturned { round, worker }));
                     }
                     self.open.cohort.insert(worker.to_owned(), Member::Training);
-                    self.assign(worker, out);
+                    self.attempts().assign(worker, out);
                 }
                 // Its update is folded. Were it asked again after it lost its disk, it would train another
                 // one and keep the state that belongs to that.
@@ -48,7 +48,7 @@ impl Machine {
         }
         if self.phase == Phase::Closing {
             self.open.left_out.remove(worker);
-            self.greet_helper(worker, out);
+            self.unmasking().greet_helper(worker, out);
         }
         if self.phase == Phase::Evaluating && self.evaluation.awaiting.contains(worker) {
             out.push(Action::Evaluate { worker: worker.to_owned(), round: self.open.round - 1 });
@@ -105,21 +105,6 @@ impl Machine {
             }
         }
     }
-
-    /// Publishes whoever has come to a standstill, and looks again when the next one may have.
-    pub(super) fn look(&mut self, out: &mut Vec<Action>) {
-        for worker in self.stuck_among(&self.open.names()) {
-            let Some(seconds) = self.open.motions.name(&worker, self.now) else { continue };
-            let round = self.round_of(&worker);
-            out.push(Action::Publish(RunEvent::WorkerStuck { round, worker, seconds }));
-        }
-        let next = self.open.motions.next_look(self.now, self.rules.stuck_ms);
-        self.open.arm_motion(next, out);
-    }
-
-    fn stuck_among(&self, workers: &[String]) -> Vec<String> {
-        self.open.stuck_among(workers, &self.roster, self.now, &self.rules)
-    }
 }
 
 /// Updates for the open round, and their refusal.
@@ -127,15 +112,26 @@ impl Machine {
     pub(super) fn update(&mut self, worker: &str, round: u64, facts: Facts, out: &mut Vec<Action>) {
         let decision = self.offer(worker, round);
         if self.answer(worker, round, decision, out) {
-            self.roster.forgive(worker);
-            self.open.cohort.insert(worker.to_owned(), Member::Counted(facts));
-            out.push(Action::Publish(RunEvent::UpdateApplied {
-                round,
-                worker: worker.to_owned(),
-                examples: facts.examples,
-                train_loss: facts.train_loss,
-                seconds: facts.seconds,
-            }));
+            self.open.count(worker, round, facts, &mut self.roster, out);
+            self.try_close(out);
+        }
+    }
+
+    /// Answers a relay that offers the sum of these workers' updates for a round.
+    pub fn offer_sum<'a>(&self, workers: impl IntoIterator<Item = &'a str>, round: u64) -> Decision {
+        summed::offer_sum(workers, |worker| self.offer(worker, round))
+    }
+
+    /// Counts the updates of a sum, which is already added if all of them are wanted.
+    pub(super) fn count_sum(&mut self, round: u64, updates: Vec<Counted>, out: &mut Vec<Action>) {
+        let decision = self.offer_sum(updates.iter().map(|update| update.worker.as_str()), round);
+        let worker = updates.first().map(|update| update.worker.clone()).unwrap_or_default();
+        let is_accepted = decision == Decision::Accept;
+        out.push(Action::Verdict { worker, decision });
+        if is_accepted {
+            for Counted { worker, facts } in updates {
+                self.open.count(&worker, round, facts, &mut self.roster, out);
+            }
             self.try_close(out);
         }
     }
@@ -201,6 +197,16 @@ impl Machine {
         }
     }
 
+    /// Takes an objection that the member's owner can settle while the round is open.
+    pub(super) fn object(&mut self, worker: &str, round: u64, detail: String, out: &mut Vec<Action>) {
+        let decline = Decline { reason: DeclineReason::Secure, detail };
+        if !self.rules.secure || !self.awaits(worker, round) {
+            return self.decline(worker, round, &decline, out);
+        }
+        self.open.object(worker, round, &decline, self.now, &self.rules, out);
+        self.try_close(out);
+    }
+
     fn note_refusal(&mut self, worker: &str, detail: &str) {
         // The draw may be a secret.
         if self.rules.rate.is_none() {
@@ -230,11 +236,6 @@ impl Machine {
         self.pace.task_of(worker, &self.open).round
     }
 
-    pub(super) fn assign(&mut self, worker: &str, out: &mut Vec<Action>) {
-        let task = self.pace.task_of(worker, &self.open);
-        self.open.assign(worker, task, &self.roster, self.now, out);
-    }
-
     /// Changes the tasks of a run without rounds, and takes the step that follows; does nothing in other runs.
     pub(super) fn change_tasks(&mut self, out: &mut Vec<Action>, change: impl FnOnce(Tasks<'_>) -> Next) {
         let Pace::Buffered(state) = &mut self.pace else { return };
@@ -249,7 +250,7 @@ impl Machine {
         });
         match next {
             Next::Wait => {}
-            Next::Commit => self.commit(out),
+            Next::Commit => self.open.commit(&mut self.phase, &self.pace, &self.roster, out),
             Next::Advance => self.advance(out),
             Next::Fail(reason) => self.end(End::Failed(reason), out),
         }
@@ -314,6 +315,17 @@ impl Machine {
         }
     }
 
+    /// Opens a round once more after a pause, with the same workers: they upload for one circle of a round and for no
+    /// other. Tells whether there is such a round.
+    fn reopens(&mut self, out: &mut Vec<Action>) -> bool {
+        if self.open.circle.is_empty() {
+            return false;
+        }
+        self.open.set_cohort(self.open.circle.clone());
+        self.begin_training(out);
+        true
+    }
+
     /// Ends the census if every worker that was asked has answered.
     pub(super) fn close_census(&mut self, out: &mut Vec<Action>) {
         if let Some(census) = self.census.as_mut().filter(|_| self.phase == Phase::Waiting) {
@@ -324,19 +336,7 @@ impl Machine {
     /// Enters `Training` with the present cohort.
     pub(super) fn begin_training(&mut self, out: &mut Vec<Action>) {
         self.phase = Phase::Training;
-        self.open.opened_at = self.now;
-        self.open.shortfalls = 0;
-        let (round, cohort) = (self.open.round, self.open.names());
-        let deadline_s = self.rules.deadline_ms / 1_000;
-        out.push(Action::Publish(RunEvent::RoundOpened { round, cohort: cohort.clone(), deadline_s }));
-        self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
-        self.open.motions.clear();
-        self.open.arm_motion(self.now + self.rules.stuck_ms, out);
-        for worker in cohort {
-            if self.is_connected(&worker) {
-                self.assign(&worker, out);
-            }
-        }
+        self.attempts().begin(out);
     }
 
     /// Closes the round when nobody is waited for and enough was counted; asks substitutes otherwise.
@@ -347,67 +347,20 @@ impl Machine {
         if self.open.training() > 0 {
             return;
         }
-        if self.open.updates() >= self.needed() {
+        if self.open.updates() >= self.open.needed(&self.rules) {
             return self.close(out);
         }
-        self.open.attempt += 1;
-        let substitutes = self.substitutes();
-        if substitutes.is_empty() {
-            self.open.attempt -= 1;
-            return self.end_attempt(out);
-        }
-        self.enlist(&substitutes, out);
-        self.open.arm_attempt(self.open.deadline_at, out);
-        for worker in substitutes {
-            if self.is_connected(&worker) {
-                self.assign(&worker, out);
-            }
-        }
-    }
-
-    /// Ends the attempt soon if every member has refused: nobody is left to wait for. Who joins meanwhile has the whole
-    /// rest of the round's time.
-    fn end_attempt(&mut self, out: &mut Vec<Action>) {
-        let at = self.now + PAUSE;
-        if at < self.open.deadline_at && self.is_in_vain() {
-            self.open.arm_attempt(at, out);
-        }
-    }
-
-    /// Workers outside the cohort that stand in for missing ones.
-    fn substitutes(&self) -> Vec<String> {
-        if self.rules.rate.is_some() || self.rules.secure {
-            return Vec::new();
-        }
-        let missing = self.rules.min_updates - self.open.updates();
-        let mut idle = self.roster.eligible(self.open.round, &self.rules);
-        idle.retain(|worker| !self.open.cohort.contains_key(*worker));
-        let attempt = u64::from(self.open.attempt);
-        let drawn = cohort::sample(self.rules.seed, self.open.round, attempt, &idle, missing);
-        drawn.into_iter().map(str::to_owned).collect()
-    }
-
-    /// Makes substitutes members, durably before they hear of it.
-    fn enlist(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
-        out.push(Action::Publish(RunEvent::RoundShort {
-            round: self.open.round,
-            updates: self.open.updates(),
-            needed: self.needed().max(self.rules.min_updates),
-            substitutes: substitutes.to_vec(),
-        }));
-        self.roster.members.extend(substitutes.iter().cloned());
-        self.open.enlist(substitutes);
-        out.push(Action::Persist);
+        self.attempts().ask_substitutes(out);
     }
 
     /// Closes the round at its deadline if enough was counted; otherwise asks again, until it is in vain.
     pub(super) fn deadline(&mut self, out: &mut Vec<Action>) {
         let late = self.open.unanswered();
         if !late.is_empty() {
-            let (round, workers, stuck) = (self.open.round, late.clone(), self.stuck_among(&late));
+            let (round, workers, stuck) = (self.open.round, late.clone(), self.attempts().stuck_among(&late));
             out.push(Action::Publish(RunEvent::Late { round, workers, stuck }));
         }
-        if self.open.updates() >= self.needed() {
+        if self.open.updates() >= self.open.needed(&self.rules) {
             for worker in late {
                 if self.is_connected(&worker) {
                     let reason = AbandonReason::Deadline;
@@ -418,10 +371,10 @@ impl Machine {
         }
         self.open.attempt += 1;
         self.open.shortfalls += 1;
-        if self.gives_up(out) {
+        if self.unmasking().gives_up(out) {
             return;
         }
-        let substitutes = self.substitutes();
+        let substitutes = self.attempts().substitutes();
         if late.is_empty() && substitutes.is_empty() && self.open.shortfalls >= ATTEMPTS {
             let reason = format!(
                 "round {} got {} of {} updates: every worker declined or was rejected {ATTEMPTS} times{}",
@@ -432,41 +385,64 @@ impl Machine {
             );
             return self.end(End::Failed(reason), out);
         }
-        self.ask_again(&substitutes, out);
+        self.attempts().ask_again(&substitutes, out);
     }
 
-    /// Sets a new deadline for the same round: refused members are asked again, substitutes join.
-    fn ask_again(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
-        self.enlist(substitutes, out);
-        let members = self.open.names();
-        let stuck = self.stuck_among(&members);
-        self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
-        for worker in members {
-            let is_counted = matches!(self.open.cohort.get(&worker), Some(Member::Counted(_)));
-            if is_counted || self.roster.is_quarantined(&worker) || !self.is_connected(&worker) {
-                continue;
-            }
-            // The same order again would change nothing for one that hangs.
-            if stuck.contains(&worker) {
-                let (worker, reason) = (worker.clone(), AbandonReason::Deadline);
-                out.push(Action::Abandon { worker, round: self.open.round, reason });
-            }
-            self.open.cohort.insert(worker.clone(), Member::Training);
-            self.assign(&worker, out);
+    /// Goes on waiting for updates: nobody was asked to help yet, so that the set may still grow.
+    pub(super) fn wait_for_neighbours(&mut self, round: u64, out: &mut Vec<Action>) {
+        if round != self.open.round || self.phase != Phase::Closing {
+            return;
         }
+        self.phase = Phase::Training;
+        self.open.gaps = self.open.updates();
+        if self.now < self.open.deadline_at { self.try_close(out) } else { self.deadline(out) }
     }
 
-    pub(super) fn commit(&mut self, out: &mut Vec<Action>) {
-        self.phase = Phase::Committing;
-        let (round, population) = (self.open.round, self.roster.members.len());
-        out.push(Action::Commit {
-            round,
-            counted: self.pace.counted(&self.open),
-            population,
-            population_before: if round == 0 { population } else { self.roster.population_before },
-            rejected: self.open.rejected,
-            opened_at: self.open.opened_at,
-        });
+    /// Closes a round that has its updates.
+    fn close(&mut self, out: &mut Vec<Action>) {
+        if !self.rules.secure {
+            return self.open.commit(&mut self.phase, &self.pace, &self.roster, out);
+        }
+        self.open.leave_out_misfits();
+        self.phase = Phase::Closing;
+        out.push(Action::Seal { round: self.open.round });
+    }
+
+    /// Passes over a round that workers have behind them; tells whether it is such a round.
+    pub(super) fn passes_over(&mut self, out: &mut Vec<Action>) -> bool {
+        let is_lost = self.open.round < self.open.lost;
+        if is_lost && let Err(reason) = self.unmasking().pass_over(out) {
+            self.end(End::Failed(reason), out);
+        }
+        is_lost
+    }
+
+    /// Lends the set of the round's updates, once it is durable; [`super::Event::Sealed`] follows, or after a restart
+    /// [`super::Event::Start`]. `counted`: names of the workers whose updates are in it.
+    pub fn lend_closing(&mut self, closing: masks::Closing, counted: &[String]) {
+        self.unmasking().lend(closing, counted);
+    }
+
+    /// Members for whose owners the open round waits, and what they object to.
+    pub fn objections(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.open.objections(&self.roster, &self.rules)
+    }
+
+    /// Workers that may still help to take the masks off, and how many of them it takes.
+    pub fn awaited_helpers(&self) -> Option<(Vec<String>, usize)> {
+        self.closing.as_deref().filter(|_| self.phase == Phase::Closing).map(secure::awaited_helpers)
+    }
+
+    /// The handler that asks for updates.
+    pub(super) fn attempts(&mut self) -> Attempts<'_> {
+        let Self { rules, now, pace, roster, open, .. } = self;
+        Attempts { rules, now: *now, pace, roster, open }
+    }
+
+    /// The handler of the end of a secure round.
+    pub(super) fn unmasking(&mut self) -> Unmasking<'_> {
+        let Self { rules, now, pace, roster, phase, open, closing, .. } = self;
+        Unmasking { rules, now: *now, pace, roster, phase, open, closing }
     }
 }
 
@@ -492,7 +468,8 @@ impl Machine {
                 out.push(Action::Closed { worker, round, included });
             }
         }
-        self.leave_round(participants);
+        self.open.leave(participants, &mut self.roster, &self.rules);
+        self.closing = None;
         self.open.round += 1;
         self.open.secrets.secret = None;
         let every = self.rules.federated_every;
@@ -576,8 +553,9 @@ impl Machine {
             self.resume_evaluation(out);
         } else if self.open.round >= self.rules.rounds {
             self.end(End::Finished, out);
-        } else if self.ends_void(out) {
+        } else if let Some(reason) = self.open.take_void_failure() {
             // What is wrong would be so in the next round, too.
+            self.end(End::Failed(reason), out);
         } else if let Some(reason) = self.spent.clone() {
             self.end(End::Exhausted(reason), out);
         } else if self.stops(out) {

@@ -21,7 +21,9 @@
 //! The machine decides in which phase a run is (`lifecycle`). What it knows lies in parts that do not know each
 //! other's business: the workers (`roster`), the open round (`open_round`), the evaluations (`evaluation`), the tasks
 //! of a run without rounds (`pace`, `tasks`), and the questions before the first round (`model`, `census`).
+//! Handlers borrow some of them to ask for updates (`attempts`) and to take masks off (`secure`).
 
+mod attempts;
 mod census;
 mod evaluation;
 mod gathering;
@@ -198,17 +200,23 @@ impl Machine {
             Event::Judged { round, value } => self.judge(round, value, &mut out),
             Event::Sealed { round } => {
                 if round == self.open.round {
-                    self.begin_closing(&mut out);
+                    self.unmasking().begin_closing(&mut out);
                 }
             }
-            Event::Answered { worker, round, answer } => self.answered(&worker, round, answer, &mut out),
+            Event::Answered { worker, round, answer } => {
+                self.unmasking().answered(&worker, round, answer, &mut out);
+            }
             Event::Objects { worker, round, detail } => self.object(&worker, round, detail, &mut out),
-            Event::Ahead { worker, last } => self.note_ahead(&worker, last, &mut out),
-            Event::Unmasked { round, fault } => self.unmasked(round, fault, &mut out),
+            Event::Ahead { worker, last } => {
+                if self.unmasking().note_ahead(&worker, last) {
+                    self.passes_over(&mut out);
+                }
+            }
+            Event::Unmasked { round, fault } => self.unmasking().unmasked(round, fault, &mut out),
             Event::Short { round } => self.wait_for_neighbours(round, &mut out),
             Event::Spoilt { round, reason, worker } => {
                 if round == self.open.round && self.phase == Phase::Closing {
-                    self.void(reason, worker, &mut out);
+                    self.unmasking().void(reason, worker, &mut out);
                 }
             }
             Event::Timer(token) => self.timer(token, &mut out),
@@ -398,26 +406,7 @@ impl Machine {
         if let Pace::Buffered(tasks) = &self.pace {
             return tasks.offer(worker, round, &self.open, &self.phase);
         }
-        let is_counted = matches!(self.open.cohort.get(worker), Some(Member::Counted(_)));
-        if self.rules.secure && round == self.open.round && is_counted {
-            return Decision::Duplicate;
-        }
-        if round != self.open.round || self.phase != Phase::Training {
-            let state = self.phase.label();
-            let detail = format!("update for round {round}, the run is {state} in round {}", self.open.round);
-            return Decision::reject(RejectReason::StaleRound, detail);
-        }
-        match self.open.cohort.get(worker) {
-            Some(Member::Training | Member::Lost) => Decision::Accept,
-            Some(Member::Counted(_)) => Decision::Duplicate,
-            Some(Member::Rejected(reason)) => {
-                Decision::reject(*reason, "an update for this round was already rejected")
-            }
-            Some(Member::Declined) => {
-                Decision::reject(RejectReason::NotAssigned, "the worker declined this round")
-            }
-            None => Decision::reject(RejectReason::NotAssigned, "the worker is not in this round's cohort"),
-        }
+        self.open.offer(worker, round, &self.phase, &self.rules)
     }
 
     fn start(&mut self, out: &mut Vec<Action>) {
@@ -428,9 +417,10 @@ impl Machine {
         }
         if self.closing.is_some() {
             // Once helpers were asked, the set is summed up, or none ever is.
-            self.begin_closing(out);
+            self.unmasking().begin_closing(out);
         } else if self.open.is_spent {
-            self.void("its run ended, and workers take part in no round twice".to_owned(), None, out);
+            let reason = "its run ended, and workers take part in no round twice".to_owned();
+            self.unmasking().void(reason, None, out);
         } else if self.paused {
             self.phase = Phase::Paused;
             self.open.cohort.clear();
@@ -539,7 +529,8 @@ impl Machine {
             Token::Deadline { round, attempt } => {
                 // A round that was given up and opened again has a later deadline under the same name.
                 let is_buffered = self.pace.is_buffered();
-                let due = self.now >= self.open.deadline_at || (!is_buffered && self.is_in_vain());
+                let due = self.now >= self.open.deadline_at
+                    || (!is_buffered && self.open.is_in_vain(&self.roster, &self.rules));
                 if due
                     && round == self.open.round
                     && attempt == self.open.attempt
@@ -569,7 +560,7 @@ impl Machine {
             Token::Motion { round } => {
                 let is_due = self.now >= self.open.motions.motion_at;
                 if round == self.open.round && is_due && self.phase == Phase::Training {
-                    self.look(out);
+                    self.attempts().look(out);
                 }
             }
             Token::Rejoin { worker, since } => {
@@ -583,8 +574,12 @@ impl Machine {
                     self.try_open(out);
                 }
             }
-            Token::Closing { round } => self.closing_deadline(round, out),
-            Token::Objections { round } => self.ask_objectors(round, out),
+            Token::Closing { round } => self.unmasking().closing_deadline(round, out),
+            Token::Objections { round } => {
+                if round == self.open.round && self.phase == Phase::Training {
+                    self.attempts().ask_objectors(out);
+                }
+            }
             Token::Introductions => {}
             Token::Evaluation { round } => {
                 if self.phase == Phase::Evaluating && round + 1 == self.open.round {

@@ -2,11 +2,11 @@
 //! them, so that the round waits, and the members that object are asked once more from time to time.
 
 use super::{
-    Action, Machine, Member, Millis, Token,
-    open_round::is_refusal,
-    states::{Decline, Phase},
+    Action, Member, Millis, Rules, Token,
+    open_round::{OpenRound, is_refusal},
+    roster::Roster,
+    states::Decline,
 };
-use proto::v1::DeclineReason;
 use std::collections::BTreeMap;
 
 /// Time after which members that object are asked once more, unless half of the round's deadline is shorter.
@@ -27,75 +27,75 @@ impl Objections {
     }
 }
 
-impl Machine {
-    /// Members for whose owners the open round waits, and what they object to.
-    pub fn objections(&self) -> impl Iterator<Item = (&str, &str)> {
-        let details = self.awaits_owners().then_some(&self.open.objections.details);
+impl OpenRound {
+    /// Members for whose owners the round waits, and what they object to.
+    pub(super) fn objections(
+        &self,
+        roster: &Roster,
+        rules: &Rules,
+    ) -> impl Iterator<Item = (&str, &str)> + use<'_> {
+        let details = self.awaits_owners(roster, rules).then_some(&self.objections.details);
         details.into_iter().flatten().map(|(worker, detail)| (worker.as_str(), detail.as_str()))
     }
 
-    /// Takes an objection that the member's owner can settle while the round is open.
-    pub(super) fn object(&mut self, worker: &str, round: u64, detail: String, out: &mut Vec<Action>) {
-        let decline = Decline { reason: DeclineReason::Secure, detail };
-        if !self.rules.secure || !self.awaits(worker, round) {
-            return self.decline(worker, round, &decline, out);
-        }
-        self.open.note_refusal(worker, &decline.detail);
-        let before = self.open.objections.details.insert(worker.to_owned(), decline.detail.clone());
+    /// Takes the objection of a member whose update is awaited.
+    pub(super) fn object(
+        &mut self,
+        worker: &str,
+        round: u64,
+        decline: &Decline,
+        now: Millis,
+        rules: &Rules,
+        out: &mut Vec<Action>,
+    ) {
+        self.note_refusal(worker, &decline.detail);
+        let before = self.objections.details.insert(worker.to_owned(), decline.detail.clone());
         if before.as_ref() != Some(&decline.detail) {
             out.push(decline.published(worker, round));
         }
-        self.open.cohort.insert(worker.to_owned(), Member::Declined);
-        if self.open.objections.ask_at <= self.now {
-            self.arm_objections(out);
+        self.cohort.insert(worker.to_owned(), Member::Declined);
+        if self.objections.ask_at <= now {
+            self.arm_objections(now, rules, out);
         }
-        self.try_close(out);
     }
 
-    /// Asks the members that object once more.
-    pub(super) fn ask_objectors(&mut self, round: u64, out: &mut Vec<Action>) {
-        let is_due = self.now >= self.open.objections.ask_at;
-        if !is_due || round != self.open.round || self.phase != Phase::Training {
-            return;
+    /// Gives the members that object if it is time to ask them once more, and arms the timer of the next time.
+    pub(super) fn due_objectors(&mut self, now: Millis, rules: &Rules, out: &mut Vec<Action>) -> Vec<String> {
+        if now < self.objections.ask_at {
+            return Vec::new();
         }
-        let cohort = &self.open.cohort;
+        let cohort = &self.cohort;
         // The others have accepted since.
-        self.open.objections.details.retain(|worker, _| cohort.get(worker) == Some(&Member::Declined));
-        let objectors: Vec<String> = self.open.objections.details.keys().cloned().collect();
-        if objectors.is_empty() {
-            return;
+        self.objections.details.retain(|worker, _| cohort.get(worker) == Some(&Member::Declined));
+        let objectors: Vec<String> = self.objections.details.keys().cloned().collect();
+        if !objectors.is_empty() {
+            self.arm_objections(now, rules, out);
         }
-        self.arm_objections(out);
-        for worker in objectors {
-            if self.is_connected(&worker) {
-                self.open.cohort.insert(worker.clone(), Member::Training);
-                self.assign(&worker, out);
-            }
-        }
+        objectors
     }
 
-    fn arm_objections(&mut self, out: &mut Vec<Action>) {
-        let at = self.now + ASK.min(self.rules.deadline_ms / 2);
-        self.open.objections.ask_at = at;
-        out.push(Action::Arm { token: Token::Objections { round: self.open.round }, at });
+    fn arm_objections(&mut self, now: Millis, rules: &Rules, out: &mut Vec<Action>) {
+        let at = now + ASK.min(rules.deadline_ms / 2);
+        self.objections.ask_at = at;
+        out.push(Action::Arm { token: Token::Objections { round: self.round }, at });
     }
 
     /// Whether the round lacks nothing but owners that settle their objections. Otherwise it needs another circle.
-    pub(super) fn awaits_owners(&self) -> bool {
-        let objections = &self.open.objections.details;
-        let others = self.open.cohort.len().saturating_sub(objections.len());
-        if objections.is_empty() || others >= self.needed() {
+    pub(super) fn awaits_owners(&self, roster: &Roster, rules: &Rules) -> bool {
+        let objections = &self.objections.details;
+        let others = self.cohort.len().saturating_sub(objections.len());
+        if objections.is_empty() || others >= self.needed(rules) {
             return false;
         }
-        let eligible = self.roster.eligible(self.open.round, &self.rules);
-        self.open.cohort.iter().all(|(worker, member)| {
+        let eligible = roster.eligible(self.round, rules);
+        self.cohort.iter().all(|(worker, member)| {
             eligible.contains(&worker.as_str()) && (!is_refusal(member) || objections.contains_key(worker))
         })
     }
 
     /// Whether a round with objections has lost a member, so that the next one has another circle.
-    pub(super) fn lost_objected(&self) -> bool {
-        let is_gone = |worker: &String| !self.roster.expected().any(|expected| expected == worker);
-        !self.open.objections.details.is_empty() && self.open.cohort.keys().any(is_gone)
+    pub(super) fn lost_objected(&self, roster: &Roster) -> bool {
+        let is_gone = |worker: &String| !roster.expected().any(|expected| expected == worker);
+        !self.objections.details.is_empty() && self.cohort.keys().any(is_gone)
     }
 }

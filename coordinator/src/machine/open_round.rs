@@ -4,15 +4,20 @@
 //! cohort are those that train, each on a version of its own.
 
 use super::{
-    Action, Counted, Member, Millis, Opening, Refusal, Rules, Token, objections::Objections,
-    private::Secrets, roster::Roster, stragglers::Motions,
+    Action, Counted, Decision, Facts, Member, Millis, Opening, Phase, Refusal, Rules, Token,
+    objections::Objections, pace::Pace, private::Secrets, roster::Roster, stragglers::Motions,
 };
-use proto::event::RunEvent;
+use masks::Sizes;
+use proto::{event::RunEvent, v1::RejectReason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of times that a round is asked in which every member refuses, before the run fails.
 pub(super) const ATTEMPTS: u32 = 3;
+/// Void rounds in a row after which a run fails: more would be void for the same reason.
+const VOIDS: u32 = 3;
+/// A worker that masks differently from the others.
+pub(super) const MISFIT: Member = Member::Rejected(RejectReason::Masks);
 
 /// Order to a worker: an update of that round, until that time.
 #[derive(Debug, Clone, Copy)]
@@ -254,6 +259,115 @@ impl OpenRound {
         rules: &Rules,
     ) -> Vec<String> {
         workers.iter().filter(|worker| self.stands_still(worker, roster, now, rules)).cloned().collect()
+    }
+
+    /// Answers a worker that offers an update in a run with rounds.
+    pub(super) fn offer(&self, worker: &str, round: u64, phase: &Phase, rules: &Rules) -> Decision {
+        let is_counted = matches!(self.cohort.get(worker), Some(Member::Counted(_)));
+        if rules.secure && round == self.round && is_counted {
+            return Decision::Duplicate;
+        }
+        if round != self.round || *phase != Phase::Training {
+            let state = phase.label();
+            let detail = format!("update for round {round}, the run is {state} in round {}", self.round);
+            return Decision::reject(RejectReason::StaleRound, detail);
+        }
+        match self.cohort.get(worker) {
+            Some(Member::Training | Member::Lost) => Decision::Accept,
+            Some(Member::Counted(_)) => Decision::Duplicate,
+            Some(Member::Rejected(reason)) => {
+                Decision::reject(*reason, "an update for this round was already rejected")
+            }
+            Some(Member::Declined) => {
+                Decision::reject(RejectReason::NotAssigned, "the worker declined this round")
+            }
+            None => Decision::reject(RejectReason::NotAssigned, "the worker is not in this round's cohort"),
+        }
+    }
+
+    /// Counts an update that was accepted.
+    pub(super) fn count(
+        &mut self,
+        worker: &str,
+        round: u64,
+        facts: Facts,
+        roster: &mut Roster,
+        out: &mut Vec<Action>,
+    ) {
+        roster.forgive(worker);
+        self.cohort.insert(worker.to_owned(), Member::Counted(facts));
+        out.push(Action::Publish(RunEvent::UpdateApplied {
+            round,
+            worker: worker.to_owned(),
+            examples: facts.examples,
+            train_loss: facts.train_loss,
+            seconds: facts.seconds,
+        }));
+    }
+
+    /// Fewest updates with which the round is closed.
+    pub(super) fn needed(&self, rules: &Rules) -> usize {
+        if !rules.secure {
+            return rules.needed();
+        }
+        let members = self.cohort.len();
+        let enough = Sizes::of(members).map_or(members, |sizes| sizes.enough(members));
+        let more = if self.gaps > 0 { self.gaps + 1 } else { 0 };
+        enough.max(rules.min_updates).max(more)
+    }
+
+    /// Whether waiting longer would bring no further update.
+    pub(super) fn is_in_vain(&self, roster: &Roster, rules: &Rules) -> bool {
+        if rules.secure {
+            self.unanswered().is_empty() && !self.awaits_owners(roster, rules)
+        } else {
+            self.all_have_refused()
+        }
+    }
+
+    /// Leaves workers whose masks did not fit out of the next circles, whose sums they would spoil.
+    pub(super) fn leave_out_misfits(&mut self) {
+        let misfits = self.cohort.iter().filter(|(_, member)| **member == MISFIT);
+        self.left_out.extend(misfits.map(|(worker, _)| worker.clone()));
+    }
+
+    /// Asks for the commit of the round.
+    pub(super) fn commit(&self, phase: &mut Phase, pace: &Pace, roster: &Roster, out: &mut Vec<Action>) {
+        *phase = Phase::Committing;
+        let (round, population) = (self.round, roster.members.len());
+        out.push(Action::Commit {
+            round,
+            counted: pace.counted(self),
+            population,
+            population_before: if round == 0 { population } else { roster.population_before },
+            rejected: self.rejected,
+            opened_at: self.opened_at,
+        });
+    }
+
+    /// Forgets what belongs to a round that the disk has. `updates`: number of those that were counted.
+    pub(super) fn leave(&mut self, updates: usize, roster: &mut Roster, rules: &Rules) {
+        // Newcomers of a void round are still to come into the server's means over all members.
+        let is_void = rules.secure && updates == 0 && self.round > 0;
+        if !is_void {
+            roster.population_before = roster.members.len();
+        }
+        self.circle.clear();
+        self.ahead.clear();
+        (self.is_spent, self.gaps) = (false, 0);
+        self.objections = Objections::default();
+        for worker in std::mem::take(&mut self.left_out) {
+            roster.give_up(&worker);
+        }
+    }
+
+    /// Takes the reason for which the run fails, if its rounds are void one after the other.
+    pub(super) fn take_void_failure(&mut self) -> Option<String> {
+        if self.voids < VOIDS {
+            return None;
+        }
+        let reason = self.void.take().unwrap_or_default();
+        Some(format!("{VOIDS} rounds in a row are void; the last one: {reason}"))
     }
 }
 

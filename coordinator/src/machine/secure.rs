@@ -6,27 +6,20 @@
 //! follows. A second try with another set would show one worker's update in the difference of two sums.
 
 use super::{
-    Action, End, Facts, Machine, Member, Token,
-    objections::Objections,
-    open_round::ATTEMPTS,
+    Action, Facts, Member, Millis, Rules, Token,
+    open_round::{ATTEMPTS, MISFIT, OpenRound},
+    pace::Pace,
+    roster::Roster,
     states::{Decline, Phase},
 };
 use masks::{
     Signature, Sizes,
     closing::{Action as Step, Closing, Event as News, Void},
 };
-use proto::{
-    event::RunEvent,
-    v1::{DeclineReason, RejectReason},
-};
+use proto::{event::RunEvent, v1::DeclineReason};
 
-/// Void rounds in a row after which a run fails: more would be void for the same reason.
-const VOIDS: u32 = 3;
 /// Scalars of a masked update: only the sum has others.
 pub(crate) const MASKED: Facts = Facts { examples: 1, train_loss: None, seconds: 0.0 };
-
-/// A worker that masks differently from the others.
-const MISFIT: Member = Member::Rejected(RejectReason::Masks);
 
 /// Answer of a worker that was asked to help.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,10 +32,21 @@ pub enum Answer {
     Objection(String),
 }
 
-impl Machine {
-    /// Lends the set of the round's updates, once it is durable; [`super::Event::Sealed`] follows, or after a restart
-    /// [`super::Event::Start`]. `counted`: names of the workers whose updates are in it.
-    pub fn lend_closing(&mut self, closing: Closing, counted: &[String]) {
+/// The parts of the machine that the end of a secure round needs.
+pub(super) struct Unmasking<'a> {
+    pub(super) rules: &'a Rules,
+    pub(super) now: Millis,
+    pub(super) pace: &'a Pace,
+    pub(super) roster: &'a Roster,
+    pub(super) phase: &'a mut Phase,
+    pub(super) open: &'a mut OpenRound,
+    /// Set of masked updates that is being summed up.
+    pub(super) closing: &'a mut Option<Box<Closing>>,
+}
+
+impl Unmasking<'_> {
+    /// Takes the set of the round's updates. `counted`: names of the workers whose updates are in it.
+    pub(super) fn lend(&mut self, closing: Closing, counted: &[String]) {
         for (worker, member) in &mut self.open.cohort {
             if counted.contains(worker) {
                 *member = Member::Counted(MASKED);
@@ -50,96 +54,15 @@ impl Machine {
                 *member = Member::Lost;
             }
         }
-        self.closing = Some(Box::new(closing));
-    }
-
-    /// Workers that may still help to take the masks off, and how many of them it takes.
-    pub fn awaited_helpers(&self) -> Option<(Vec<String>, usize)> {
-        let closing = self.closing.as_ref().filter(|_| self.phase == Phase::Closing)?;
-        let (missing, needed) = closing.missing();
-        Some((missing.into_iter().map(|helper| name_of(closing, helper)).collect(), needed))
-    }
-
-    /// Fewest updates with which the round is closed.
-    pub(super) fn needed(&self) -> usize {
-        if !self.rules.secure {
-            return self.rules.needed();
-        }
-        let members = self.open.cohort.len();
-        let enough = Sizes::of(members).map_or(members, |sizes| sizes.enough(members));
-        let more = if self.open.gaps > 0 { self.open.gaps + 1 } else { 0 };
-        enough.max(self.rules.min_updates).max(more)
-    }
-
-    /// Goes on waiting for updates: nobody was asked to help yet, so that the set may still grow.
-    pub(super) fn wait_for_neighbours(&mut self, round: u64, out: &mut Vec<Action>) {
-        if round != self.open.round || self.phase != Phase::Closing {
-            return;
-        }
-        self.phase = Phase::Training;
-        self.open.gaps = self.open.updates();
-        if self.now < self.open.deadline_at { self.try_close(out) } else { self.deadline(out) }
-    }
-
-    /// Whether waiting longer would bring no further update.
-    pub(super) fn is_in_vain(&self) -> bool {
-        if self.rules.secure {
-            self.open.unanswered().is_empty() && !self.awaits_owners()
-        } else {
-            self.open.all_have_refused()
-        }
-    }
-
-    /// Opens a round once more after a pause, with the same workers: they upload for one circle of a round and for no
-    /// other. Tells whether there is such a round.
-    pub(super) fn reopens(&mut self, out: &mut Vec<Action>) -> bool {
-        if self.open.circle.is_empty() {
-            return false;
-        }
-        self.open.set_cohort(self.open.circle.clone());
-        self.begin_training(out);
-        true
-    }
-
-    /// Forgets what belongs to a round that the disk has. `updates`: number of those that were counted.
-    pub(super) fn leave_round(&mut self, updates: usize) {
-        // Newcomers of a void round are still to come into the server's means over all members.
-        let is_void = self.rules.secure && updates == 0 && self.open.round > 0;
-        if !is_void {
-            self.roster.population_before = self.roster.members.len();
-        }
-        self.open.circle.clear();
-        self.open.ahead.clear();
-        (self.open.is_spent, self.open.gaps) = (false, 0);
-        self.open.objections = Objections::default();
-        self.closing = None;
-        for worker in std::mem::take(&mut self.open.left_out) {
-            self.roster.give_up(&worker);
-        }
-    }
-
-    /// Closes a round that has its updates.
-    pub(super) fn close(&mut self, out: &mut Vec<Action>) {
-        if !self.rules.secure {
-            return self.commit(out);
-        }
-        self.leave_out_misfits();
-        self.phase = Phase::Closing;
-        out.push(Action::Seal { round: self.open.round });
-    }
-
-    /// Leaves workers whose masks did not fit out of the next circles, whose sums they would spoil.
-    fn leave_out_misfits(&mut self) {
-        let misfits = self.open.cohort.iter().filter(|(_, member)| **member == MISFIT);
-        self.open.left_out.extend(misfits.map(|(worker, _)| worker.clone()));
+        *self.closing = Some(Box::new(closing));
     }
 
     /// Asks all helpers that are there, for a set that is durable.
     pub(super) fn begin_closing(&mut self, out: &mut Vec<Action>) {
-        let Some(closing) = &self.closing else { return };
-        self.phase = Phase::Closing;
+        let Some(closing) = self.closing.as_deref() else { return };
+        *self.phase = Phase::Closing;
         let helpers = (0..closing.circle().helping().len()).map(|helper| name_of(closing, helper));
-        let there: Vec<String> = helpers.filter(|worker| self.is_connected(worker)).collect();
+        let there: Vec<String> = helpers.filter(|worker| self.roster.is_connected(worker)).collect();
         self.arm_closing(out);
         for worker in there {
             self.greet_helper(&worker, out);
@@ -171,20 +94,20 @@ impl Machine {
 
     /// Ends a wait for helpers.
     pub(super) fn closing_deadline(&mut self, round: u64, out: &mut Vec<Action>) {
-        if round == self.open.round && self.phase == Phase::Closing {
+        if round == self.open.round && *self.phase == Phase::Closing {
             self.tell_closing(News::Deadline, out);
         }
     }
 
     /// Commits the round whose masks are off, unless its sum is none.
     pub(super) fn unmasked(&mut self, round: u64, fault: Option<String>, out: &mut Vec<Action>) {
-        if round != self.open.round || self.phase != Phase::Closing {
+        if round != self.open.round || *self.phase != Phase::Closing {
             return;
         }
         match fault {
             None => {
                 self.open.voids = 0;
-                self.commit(out);
+                self.open.commit(self.phase, self.pace, self.roster, out);
             }
             Some(fault) => self.void(fault, None, out),
         }
@@ -193,29 +116,30 @@ impl Machine {
     /// Commits the round without a change. `without`: a worker that is left out of the next circle, until it connects
     /// anew.
     pub(super) fn void(&mut self, reason: String, without: Option<String>, out: &mut Vec<Action>) {
-        self.closing = None;
+        *self.closing = None;
         self.open.voids += 1;
         for member in self.open.cohort.values_mut().filter(|member| matches!(member, Member::Counted(_))) {
             *member = Member::Lost;
         }
         out.push(Action::Publish(RunEvent::RoundVoid { round: self.open.round, reason: reason.clone() }));
         self.open.void = Some(reason);
-        self.leave_out_misfits();
+        self.open.leave_out_misfits();
         self.open.left_out.extend(without);
-        self.commit(out);
+        self.open.commit(self.phase, self.pace, self.roster, out);
     }
 
     /// Ends a deadline with too few updates in vain, after as many as others get.
     pub(super) fn gives_up(&mut self, out: &mut Vec<Action>) -> bool {
-        if self.rules.secure && self.awaits_owners() {
+        if self.rules.secure && self.open.awaits_owners(self.roster, self.rules) {
             self.open.shortfalls = 0;
         }
         if !self.rules.secure || self.open.shortfalls < ATTEMPTS {
             return false;
         }
-        let (updates, needed, last) = (self.open.updates(), self.needed(), self.open.last_refusal());
+        let (updates, needed, last) =
+            (self.open.updates(), self.open.needed(self.rules), self.open.last_refusal());
         let reason = format!("{updates} of at least {needed} updates after {ATTEMPTS} tries{last}");
-        let (voids, is_counted) = (self.open.voids, !self.lost_objected());
+        let (voids, is_counted) = (self.open.voids, !self.open.lost_objected(self.roster));
         self.void(reason, None, out);
         if !is_counted {
             // The next one has another circle, and waits for owners as this one did.
@@ -224,20 +148,10 @@ impl Machine {
         true
     }
 
-    /// Ends a run whose rounds are void one after the other; tells whether it did.
-    pub(super) fn ends_void(&mut self, out: &mut Vec<Action>) -> bool {
-        if self.open.voids < VOIDS {
-            return false;
-        }
-        let reason = self.open.void.take().unwrap_or_default();
-        self.end(End::Failed(format!("{VOIDS} rounds in a row are void; the last one: {reason}")), out);
-        true
-    }
-
     /// Takes a member's word that it has taken part in the run up to that round, which this coordinator has not committed:
-    /// its data directory is an older copy. One more than may lie is believed.
-    pub(super) fn note_ahead(&mut self, worker: &str, last: u64, out: &mut Vec<Action>) {
-        let is_open = self.rules.secure && matches!(self.phase, Phase::Training | Phase::Closing);
+    /// its data directory is an older copy. One more than may lie is believed; tells whether so many say it.
+    pub(super) fn note_ahead(&mut self, worker: &str, last: u64) -> bool {
+        let is_open = self.rules.secure && matches!(*self.phase, Phase::Training | Phase::Closing);
         // An update that is in the sum is why the worker has taken part in this round.
         let is_ahead = match self.open.cohort.get(worker) {
             None => false,
@@ -245,33 +159,29 @@ impl Machine {
             Some(_) => last >= self.open.round,
         };
         if !is_open || !is_ahead {
-            return;
+            return false;
         }
         self.open.ahead.insert(worker.to_owned(), last);
         let liars = Sizes::of(self.open.cohort.len()).map_or(0, |sizes| sizes.colluding);
         let mut claims: Vec<u64> = self.open.ahead.values().copied().collect();
         claims.sort_unstable();
-        if let Some(last) = claims.iter().rev().nth(liars) {
-            self.open.lost = last.saturating_add(1);
-            self.passes_over(out);
-        }
+        let Some(last) = claims.iter().rev().nth(liars) else { return false };
+        self.open.lost = last.saturating_add(1);
+        true
     }
 
-    /// Commits a round without a change that workers have behind them: they take part in none twice. Tells whether it is
-    /// such a round.
-    pub(super) fn passes_over(&mut self, out: &mut Vec<Action>) -> bool {
-        let lost = self.open.lost;
-        if self.open.round >= lost {
-            return false;
-        }
-        if lost >= self.rules.rounds {
+    /// Commits a round without a change that workers have behind them: they take part in none twice.
+    ///
+    /// # Errors
+    /// If they have all rounds of the run behind them.
+    pub(super) fn pass_over(&mut self, out: &mut Vec<Action>) -> Result<(), String> {
+        if self.open.lost >= self.rules.rounds {
             let reason = format!(
                 "workers have taken part in all of its {} rounds, and this data directory is an older copy, which has {}; \
                  put the newer one back, or submit the run file as a new run with another `seed`",
                 self.rules.rounds, self.open.round
             );
-            self.end(End::Failed(reason), out);
-            return true;
+            return Err(reason);
         }
         // Who sent the update of the lost round masked differently, and through no fault of its owner.
         for member in self.open.cohort.values_mut().filter(|member| **member == MISFIT) {
@@ -282,11 +192,11 @@ impl Machine {
         self.void(reason.to_owned(), None, out);
         // Nothing is wrong with the next one.
         self.open.voids = voids;
-        true
+        Ok(())
     }
 
     fn helper(&self, worker: &str) -> Option<usize> {
-        let circle = self.closing.as_ref().filter(|_| self.phase == Phase::Closing)?.circle();
+        let circle = self.closing.as_ref().filter(|_| *self.phase == Phase::Closing)?.circle();
         circle.helping().binary_search(&circle.index(worker)?).ok()
     }
 
@@ -298,14 +208,14 @@ impl Machine {
     fn tell_closing(&mut self, news: News, out: &mut Vec<Action>) {
         let Some(mut closing) = self.closing.take() else { return };
         let steps = closing.handle(news);
-        self.closing = Some(closing);
+        *self.closing = Some(closing);
         for step in steps {
             self.take_step(step, out);
         }
     }
 
     fn take_step(&mut self, step: Step, out: &mut Vec<Action>) {
-        let (Some(closing), round) = (&self.closing, self.open.round) else { return };
+        let (Some(closing), round) = (self.closing.as_deref(), self.open.round) else { return };
         match step {
             Step::AskVote(helper) => out.push(Action::AskVote { worker: name_of(closing, helper) }),
             Step::AskShares { helper, votes } => {
@@ -336,6 +246,12 @@ impl Machine {
             }
         }
     }
+}
+
+/// Workers that may still help to take the masks off, and how many of them it takes.
+pub(super) fn awaited_helpers(closing: &Closing) -> (Vec<String>, usize) {
+    let (missing, needed) = closing.missing();
+    (missing.into_iter().map(|helper| name_of(closing, helper)).collect(), needed)
 }
 
 fn name_of(closing: &Closing, helper: usize) -> String {

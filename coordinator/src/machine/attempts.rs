@@ -1,0 +1,145 @@
+//! Asking for the updates of the open round: its cohort first, then substitutes, then members that have refused, are late
+//! or object.
+//!
+//! Substitutes are durable before they hear of it, and every attempt has armed the timer that ends it. When the round
+//! closes is for `lifecycle` to say.
+
+use super::{Action, Member, Millis, Rules, open_round::OpenRound, pace::Pace, roster::Roster};
+use algorithms::cohort;
+use proto::{event::RunEvent, v1::AbandonReason};
+
+/// Pause before all members who have refused are asked again.
+const PAUSE: Millis = 2_000;
+
+/// The parts of the machine that asking for updates needs.
+pub(super) struct Attempts<'a> {
+    pub(super) rules: &'a Rules,
+    pub(super) now: Millis,
+    pub(super) pace: &'a Pace,
+    pub(super) roster: &'a mut Roster,
+    pub(super) open: &'a mut OpenRound,
+}
+
+impl Attempts<'_> {
+    /// Sets the deadline of a round that opens, and asks its cohort.
+    pub(super) fn begin(&mut self, out: &mut Vec<Action>) {
+        self.open.opened_at = self.now;
+        self.open.shortfalls = 0;
+        let (round, cohort) = (self.open.round, self.open.names());
+        let deadline_s = self.rules.deadline_ms / 1_000;
+        out.push(Action::Publish(RunEvent::RoundOpened { round, cohort: cohort.clone(), deadline_s }));
+        self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
+        self.open.motions.clear();
+        self.open.arm_motion(self.now + self.rules.stuck_ms, out);
+        for worker in cohort {
+            if self.roster.is_connected(&worker) {
+                self.assign(&worker, out);
+            }
+        }
+    }
+
+    /// Asks a member for its update.
+    pub(super) fn assign(&mut self, worker: &str, out: &mut Vec<Action>) {
+        let task = self.pace.task_of(worker, self.open);
+        self.open.assign(worker, task, self.roster, self.now, out);
+    }
+
+    /// Publishes whoever has come to a standstill, and looks again when the next one may have.
+    pub(super) fn look(&mut self, out: &mut Vec<Action>) {
+        for worker in self.stuck_among(&self.open.names()) {
+            let Some(seconds) = self.open.motions.name(&worker, self.now) else { continue };
+            let round = self.pace.task_of(&worker, self.open).round;
+            out.push(Action::Publish(RunEvent::WorkerStuck { round, worker, seconds }));
+        }
+        let next = self.open.motions.next_look(self.now, self.rules.stuck_ms);
+        self.open.arm_motion(next, out);
+    }
+
+    /// Members of `workers` that are connected and stand still.
+    pub(super) fn stuck_among(&self, workers: &[String]) -> Vec<String> {
+        self.open.stuck_among(workers, self.roster, self.now, self.rules)
+    }
+
+    /// Asks substitutes for a round that is short and waits for nobody.
+    pub(super) fn ask_substitutes(&mut self, out: &mut Vec<Action>) {
+        self.open.attempt += 1;
+        let substitutes = self.substitutes();
+        if substitutes.is_empty() {
+            self.open.attempt -= 1;
+            return self.end_attempt(out);
+        }
+        self.enlist(&substitutes, out);
+        self.open.arm_attempt(self.open.deadline_at, out);
+        for worker in substitutes {
+            if self.roster.is_connected(&worker) {
+                self.assign(&worker, out);
+            }
+        }
+    }
+
+    /// Ends the attempt soon if every member has refused: nobody is left to wait for. Who joins meanwhile has the whole
+    /// rest of the round's time.
+    fn end_attempt(&mut self, out: &mut Vec<Action>) {
+        let at = self.now + PAUSE;
+        if at < self.open.deadline_at && self.open.is_in_vain(self.roster, self.rules) {
+            self.open.arm_attempt(at, out);
+        }
+    }
+
+    /// Workers outside the cohort that stand in for missing ones.
+    pub(super) fn substitutes(&self) -> Vec<String> {
+        if self.rules.rate.is_some() || self.rules.secure {
+            return Vec::new();
+        }
+        let missing = self.rules.min_updates - self.open.updates();
+        let mut idle = self.roster.eligible(self.open.round, self.rules);
+        idle.retain(|worker| !self.open.cohort.contains_key(*worker));
+        let attempt = u64::from(self.open.attempt);
+        let drawn = cohort::sample(self.rules.seed, self.open.round, attempt, &idle, missing);
+        drawn.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Makes substitutes members, durably before they hear of it.
+    fn enlist(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
+        out.push(Action::Publish(RunEvent::RoundShort {
+            round: self.open.round,
+            updates: self.open.updates(),
+            needed: self.open.needed(self.rules).max(self.rules.min_updates),
+            substitutes: substitutes.to_vec(),
+        }));
+        self.roster.members.extend(substitutes.iter().cloned());
+        self.open.enlist(substitutes);
+        out.push(Action::Persist);
+    }
+
+    /// Sets a new deadline for the same round: refused members are asked again, substitutes join.
+    pub(super) fn ask_again(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
+        self.enlist(substitutes, out);
+        let members = self.open.names();
+        let stuck = self.stuck_among(&members);
+        self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
+        for worker in members {
+            let is_counted = matches!(self.open.cohort.get(&worker), Some(Member::Counted(_)));
+            if is_counted || self.roster.is_quarantined(&worker) || !self.roster.is_connected(&worker) {
+                continue;
+            }
+            // The same order again would change nothing for one that hangs.
+            if stuck.contains(&worker) {
+                let (worker, reason) = (worker.clone(), AbandonReason::Deadline);
+                out.push(Action::Abandon { worker, round: self.open.round, reason });
+            }
+            self.open.cohort.insert(worker.clone(), Member::Training);
+            self.assign(&worker, out);
+        }
+    }
+
+    /// Asks the members that object once more, if that is due.
+    pub(super) fn ask_objectors(&mut self, out: &mut Vec<Action>) {
+        for worker in self.open.due_objectors(self.now, self.rules, out) {
+            if self.roster.is_connected(&worker) {
+                self.open.cohort.insert(worker.clone(), Member::Training);
+                self.assign(&worker, out);
+            }
+        }
+    }
+}
