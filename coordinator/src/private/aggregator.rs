@@ -8,7 +8,8 @@ use privacy::{
     accountants::report,
     adaptive::AdaptiveClip,
     correlated::{CorrelatedNoise, State, StreamError},
-    metrics::Tally,
+    metrics::{NoisyMetrics, Tally},
+    rotation::Rotation,
     sampler::{self, Key, Kind, SHARD, Sampler, VarianceError},
     shares::{Impossible, Shares},
     spec::MechanismKind,
@@ -27,6 +28,9 @@ use std::{
 
 /// The vector of a release that carries the count of clients within the norm.
 const COUNT: u32 = 1;
+/// The vectors of a release that carry its metrics, which have noise of their own and are paid for.
+const PARTICIPANTS: u32 = 2;
+const LOSS: u32 = 3;
 
 /// Checks, sums and releases the updates of a private run, by the numbers of its promise.
 #[derive(Debug, Clone)]
@@ -135,7 +139,7 @@ impl Sum {
     /// If it is not; then nothing was added.
     pub fn add(&mut self, values: &[f32]) -> Result<(), Refusal> {
         if let Some(shares) = &self.shares {
-            shares::add(shares, &mut self.quanta, values)?;
+            add_share(shares, &mut self.quanta, values)?;
             self.count += 1;
             return Ok(());
         }
@@ -209,6 +213,11 @@ impl PrivateAggregator {
         !self.spec.mechanism().is_local()
     }
 
+    /// Whether the noise comes with the updates.
+    pub fn has_shares(&self) -> bool {
+        self.plan.shares.is_some()
+    }
+
     /// Whether nobody may learn who took part, or how many.
     pub fn hides_cohort(&self) -> bool {
         if !self.adds_noise() {
@@ -258,6 +267,38 @@ impl PrivateAggregator {
         let length = self.shapes.iter().map(|(_, length)| length).sum();
         let length = shares.map_or(length, |shares| shares.length());
         Ok(Sum { grid, quanta: vec![0; length], within: 0, count: 0, tally: Tally::default(), shares })
+    }
+
+    /// The sum of `count` updates from that of their integers: the same as if each had been [added](Sum::add). Each was
+    /// checked before it was masked, so that what is left to check is whether so many updates can have that sum.
+    ///
+    /// # Errors
+    /// If no updates can have it.
+    pub fn masked_sum(
+        &self,
+        state: &PrivacyState,
+        mut integers: Vec<i64>,
+        count: usize,
+    ) -> Result<Sum, AggregationError> {
+        let empty = self.sum(state)?;
+        if let Some(shares) = &empty.shares {
+            shares.reduce(&mut integers, count)?;
+        } else {
+            let norm = integers.iter().map(|x| (*x as f64).powi(2)).sum::<f64>().sqrt();
+            // A float's error is far below a quantum here.
+            let most = empty.grid.sensitivity().get() as f64 * count as f64 + 1.0;
+            if norm > most {
+                return Err(Impossible::TooLong { norm, most }.into());
+            }
+        }
+        Ok(Sum { quanta: integers, count, ..empty })
+    }
+
+    /// Counts the training loss of an update that was added to a sum, if that is paid for.
+    pub fn count(&self, sum: &mut Sum, loss: Option<f64>) {
+        if let Some(metrics) = self.spec.metrics() {
+            metrics.count(&mut sum.tally, loss);
+        }
     }
 
     /// Closes a round: adds the noise, moves the norm, and gives the means of the folds. A function of its
@@ -310,6 +351,47 @@ impl PrivateAggregator {
             state.norm = adaptive.close(sum.within + sampler.sample(&mut key.stream(COUNT, 0)));
         }
         Ok(())
+    }
+
+    /// Closes a round of noise shares: the means of the folds, of the learning rate `lr`. A function of its
+    /// arguments.
+    ///
+    /// # Errors
+    /// If there are fewer updates than pay for the noise, or more than the ring holds.
+    pub fn release_shares(
+        &self,
+        sum: &Sum,
+        lr: f32,
+        rotation: Rotation,
+    ) -> Result<Vectors, AggregationError> {
+        let shares = sum.shares.as_ref().ok_or(AggregationError::NoShares)?;
+        let (count, least, most) = (sum.count as u64, shares.least().get(), shares.most().get());
+        if count < least {
+            return Err(AggregationError::FewShares { count, least });
+        }
+        if count > most {
+            return Err(AggregationError::ManyShares { count, most });
+        }
+        Ok(self.fold(&shares.decode(&sum.quanta, rotation), 1.0, lr, |x| f64::from(*x)))
+    }
+
+    /// Metrics of a round with noise, if the run pays for them. A function of its arguments, as
+    /// [`Self::release`] is.
+    ///
+    /// # Errors
+    /// If the noise is out of the sampler's bounds.
+    pub fn release_metrics(
+        &self,
+        sum: &Sum,
+        round: u64,
+        secret: &Secret,
+    ) -> Result<Option<NoisyMetrics>, AggregationError> {
+        let Some(metrics) = self.spec.metrics() else { return Ok(None) };
+        let variance = metrics.variance(self.plan.noise_multiplier)?;
+        let sampler = known_sampler(Kind::Rounded, variance)?;
+        let key = secret.noise(round, &sum.tally.numbers());
+        let streams = [&mut key.stream(PARTICIPANTS, 0), &mut key.stream(LOSS, 0)];
+        Ok(Some(metrics.release(sum.tally, &sampler, streams)))
     }
 
     /// The means of the folds, from a sum with noise.
@@ -385,8 +467,17 @@ fn known_sampler(kind: Kind, variance: NonZeroU64) -> Result<Arc<Sampler>, Varia
     Ok(made)
 }
 
-mod masked;
-mod metrics;
-mod shares;
+/// Adds an update with its noise share, as integers of a ring.
+fn add_share(shares: &Shares, sum: &mut [i64], values: &[f32]) -> Result<(), Refusal> {
+    shares.add(sum, values).map_err(|error| {
+        let reason = match error {
+            Impossible::NotInRing { value, .. } if !value.is_finite() => RejectReason::NotFinite,
+            Impossible::NotInRing { .. } => RejectReason::Range,
+            Impossible::TooLong { .. } => RejectReason::Norm,
+        };
+        Refusal::new(reason, error.to_string())
+    })
+}
+
 #[cfg(test)]
 mod tests;
