@@ -76,25 +76,6 @@ pub(crate) fn close_void(record: &mut RunRecord, round: u64, population: usize) 
     record.end_secure_round();
 }
 
-impl RunRecord {
-    /// Keeps which workers a round has counted, and what their updates have told.
-    fn count(&mut self, round: u64, counted: &[Counted]) {
-        for counted in counted {
-            self.note_first(&counted.worker, round);
-        }
-        // Without rounds, the machine knows which version each worker was counted for.
-        if self.spec.asynchronous.is_none() {
-            self.committed.extend(counted.iter().map(|counted| (counted.worker.clone(), round)));
-        }
-        if self.spec.privacy.as_ref().is_some_and(|privacy| privacy.participation().is_some()) {
-            for counted in counted {
-                *self.participations.entry(counted.worker.clone()).or_default() += 1;
-            }
-        }
-        self.profile(counted);
-    }
-}
-
 /// Digests of vectors, by name.
 pub fn digests(vectors: &Vectors) -> BTreeMap<String, Digest> {
     vectors.iter().map(|(name, vector)| (name.clone(), Digest::of_vector(vector))).collect()

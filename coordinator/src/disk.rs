@@ -4,7 +4,7 @@ use crate::{
     Clock,
     fleet::Fleet,
     health::{Health, Part},
-    store::Store,
+    store::{Store, set_last_seen},
 };
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -55,7 +55,8 @@ pub(crate) async fn remember_workers(fleet: Arc<Fleet>, store: Arc<Store>, stop:
         seen.retain(|name, _| is_last || changed(name) || (all && there.contains(name)));
         if !seen.is_empty() {
             let store = Arc::clone(&store);
-            let saved = tokio::task::spawn_blocking(move || store.set_seen(&seen, Clock::unix_ms())).await;
+            let saved =
+                tokio::task::spawn_blocking(move || set_last_seen(&store, &seen, Clock::unix_ms())).await;
             let saved = saved.map_err(|error| error.to_string());
             match saved.and_then(|saved| saved.map_err(|error| error.to_string())) {
                 Ok(()) => {

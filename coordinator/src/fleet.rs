@@ -5,7 +5,7 @@
 use crate::{
     Clock,
     machine::Event,
-    run::{Command, RunHandle, Shared, Unfit, check_relay, trains},
+    run::{self, Command, RunHandle, Shared, Unfit, check_relay, trains},
     store::{Snapshot, Store, StoreError},
 };
 use proto::{
@@ -195,7 +195,7 @@ impl Fleet {
             if run.log.borrow().1 {
                 continue;
             }
-            let fits = run.shared.fits(worker, &session.offers);
+            let fits = run::fits(&run.shared, worker, &session.offers);
             if let (Err(Unfit::Lacks(why)), true) = (&fits, joined) {
                 tracing::warn!(worker, run = run.shared.id, "cannot take part: {why}");
             }
@@ -215,7 +215,7 @@ impl Fleet {
         lock(&self.workers)
             .iter()
             .filter(|(worker, known)| {
-                known.session.as_ref().is_some_and(|session| run.fits(worker, &session.offers).is_ok())
+                known.session.as_ref().is_some_and(|session| run::fits(run, worker, &session.offers).is_ok())
             })
             .map(|(worker, _)| worker.clone())
             .collect()
@@ -223,10 +223,11 @@ impl Fleet {
 
     /// Connected workers that lack something which a run asks for, and what.
     pub(crate) fn unfit(&self, run: &Shared) -> BTreeMap<String, String> {
-        let lacks = |worker: &str, known: &Known| match run.fits(worker, &known.session.as_ref()?.offers) {
-            Err(Unfit::Lacks(why)) => Some(why),
-            _ => None,
-        };
+        let lacks =
+            |worker: &str, known: &Known| match run::fits(run, worker, &known.session.as_ref()?.offers) {
+                Err(Unfit::Lacks(why)) => Some(why),
+                _ => None,
+            };
         lock(&self.workers)
             .iter()
             .filter_map(|(worker, known)| Some((worker.clone(), lacks(worker, known)?)))
@@ -400,7 +401,7 @@ impl Fleet {
         let snapshot = {
             // Locked until they are named: no file goes in between.
             let mut vectors = lock(&self.vectors);
-            let snapshot = self.store.snapshot()?;
+            let snapshot = Snapshot::of(&self.store)?;
             vectors.entry(id.clone()).or_default()[0].clone_from(&snapshot.vectors);
             snapshot
         };

@@ -11,8 +11,8 @@ use crate::{
     health::{Health, SERVICES},
     relay::{self, Relay, Upstream},
     run::RunContext,
-    service::{FleetRoutes, Service},
-    store::{Store, StoreError},
+    service::{FleetRoutes, Service, restart_run},
+    store::{Store, StoreError, last_seen, sound_runs, take_copied},
     transport::incoming,
     web,
 };
@@ -178,8 +178,8 @@ async fn serve_until(
     let stop = CancellationToken::new();
     // A caller that drops this future instead of shutting it down must not leave a commit that tries for ever.
     let _stopped_if_dropped = stop.clone().drop_guard();
-    let mut seen = store.seen()?;
-    for holder in store.revoked()?.into_keys().filter(|holder| holder.role == Role::Worker) {
+    let mut seen = last_seen(&store)?;
+    for holder in store.access().revoked()?.into_keys().filter(|holder| holder.role == Role::Worker) {
         seen.remove(&holder.name);
     }
     let fleet = Arc::new(Fleet::new(Arc::clone(&store), clock, store.quarantined()?, seen));
@@ -187,15 +187,15 @@ async fn serve_until(
     let mut access = Access::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
     access.is_relay = above.is_some();
     let access = Arc::new(access);
-    store.note(Note::own(Action::Started, env!("CARGO_PKG_VERSION")), Clock::unix_ms())?;
-    if let Some(at) = store.take_copied()? {
+    store.access().note(Note::own(Action::Started, env!("CARGO_PKG_VERSION")), Clock::unix_ms())?;
+    if let Some(at) = take_copied(&store)? {
         let made = page::table::instant(at / 1000);
         tracing::warn!(
             made,
             "this data directory is a backup: rounds, revocations and private releases since then are unknown here; \
              the privacy ledgers are too low by those releases"
         );
-        store.note(Note::own(Action::Restored, format!("backup of {made}")), Clock::unix_ms())?;
+        store.access().note(Note::own(Action::Restored, format!("backup of {made}")), Clock::unix_ms())?;
     }
     let parts = RunContext {
         store: Arc::clone(&store),
@@ -236,7 +236,7 @@ async fn serve_until(
     }
     service.tasks.spawn(follow_health(health, told, stop.clone()));
     if let Some((relay, joining)) = service.relay.clone().zip(joining) {
-        service.tasks.spawn(relay.follow_coordinator(joining));
+        service.tasks.spawn(Arc::clone(&relay.link).follow(joining, service.parts.stop.clone()));
     }
     let incoming = incoming(listener, Arc::clone(&access), stop.clone());
     let closing = stop.clone();
@@ -252,7 +252,9 @@ async fn serve_until(
     stop.cancel();
     service.tasks.close();
     let drained = tokio::time::timeout(GRACE, async { tokio::join!(serving, service.tasks.wait()) }).await;
-    if let Err(error) = store.note(Note::own(Action::Stopped, env!("CARGO_PKG_VERSION")), Clock::unix_ms()) {
+    if let Err(error) =
+        store.access().note(Note::own(Action::Stopped, env!("CARGO_PKG_VERSION")), Clock::unix_ms())
+    {
         tracing::error!(%error, "the audit log could not be written");
     }
     if let Ok((result, ())) = drained {
@@ -265,7 +267,7 @@ async fn serve_until(
 /// Sets the stored runs going. A relay has none.
 fn take_up(service: &Service) -> Result<(), ServeError> {
     let RunContext { store, config, fleet, .. } = &service.parts;
-    let records = store.sound_runs(Clock::unix_ms())?;
+    let records = sound_runs(store, Clock::unix_ms())?;
     if service.relay.is_some() && !records.is_empty() {
         return Err(ServeError::Relay(config.data_dir.display().to_string()));
     }
@@ -275,8 +277,7 @@ fn take_up(service: &Service) -> Result<(), ServeError> {
     }
     for record in records {
         let run = record.id.clone();
-        service
-            .restart_run(record)
+        restart_run(service, record)
             .map_err(|status| ServeError::Run { run, detail: status.message().to_owned() })?;
     }
     Ok(())

@@ -125,7 +125,7 @@ impl Access {
         };
         let subject = format!("{} for {role} {}", token.id(), record.name.as_deref().unwrap_or("(any name)"));
         let note = noted(peer, Action::TokenCreated, subject);
-        self.store.change_access::<_, Status>(|tables| {
+        self.store.access().change::<_, Status>(|tables| {
             tables.drop_tokens(now)?;
             tables.put_token(&token.id(), &record)?;
             Ok(tables.note(note, Clock::unix_ms())?)
@@ -155,7 +155,7 @@ impl Access {
             return Err(ErrorCode::Limit.status(text));
         }
         let id: String = request.token_id.chars().take(32).collect();
-        let done = self.store.change_access(|tables| Self::enrol_in(tables, closed, peer, request));
+        let done = self.store.access().change(|tables| Self::enrol_in(tables, closed, peer, request));
         if let Err(status) = &done {
             let note = noted(peer, Action::Enrolled, format!("with token {id}"));
             self.note(note.with_outcome(status.message()));
@@ -229,7 +229,7 @@ impl Access {
         if holder.role == Role::Coordinator {
             return Err(ErrorCode::Forbidden.status("a coordinator renews its own certificate"));
         }
-        self.store.change_access(|tables| {
+        self.store.access().change(|tables| {
             let certificate = closed.certify(tables, &holder, &request.request)?;
             tables.note(noted(peer, Action::Renewed, identity.to_string()), Clock::unix_ms())?;
             Ok(certificate)
@@ -244,7 +244,7 @@ impl Access {
     ) -> Result<v1::IdentitySummary, Status> {
         let closed = self.closed()?;
         let holder = Holder { role: role_from(request.role())?, name: name_from(&request.name)? };
-        let (until, voided_tokens) = self.store.change_access::<_, Status>(|tables| {
+        let (until, voided_tokens) = self.store.access().change::<_, Status>(|tables| {
             // A clock that runs behind shows less than what was issued before.
             let issued = tables.holder(&holder)?.map_or(0, |record| record.issued);
             let until = Clock::wall_s().max(issued);
@@ -263,14 +263,14 @@ impl Access {
             by = who(peer),
             "revoked"
         );
-        let record = self.store.holders()?.remove(&holder);
+        let record = self.store.access().holders()?.remove(&holder);
         Ok(summary(&holder, record.as_ref(), until, cut))
     }
 
     /// Everybody who has a certificate, and unused tokens.
     pub(crate) fn identities(&self) -> Result<v1::IdentityList, Status> {
         let closed = self.closed()?;
-        let mut holders = self.store.holders()?;
+        let mut holders = self.store.access().holders()?;
         let revoked = closed.revoked.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut identities = Vec::new();
         for (holder, until) in &revoked {
@@ -281,7 +281,7 @@ impl Access {
             identities.push(summary(holder, Some(record), 0, self.connections.of(holder)));
         }
         let now = Clock::wall_s();
-        let tokens = self.store.tokens()?.into_iter().filter(|(_, token)| token.left() > 0);
+        let tokens = self.store.access().tokens()?.into_iter().filter(|(_, token)| token.left() > 0);
         let tokens = tokens.filter(|(_, token)| token.expires >= now).map(|(id, token)| v1::TokenSummary {
             id,
             role: role_of(token.role).into(),
@@ -307,7 +307,8 @@ impl Access {
                 && record.not_after > now
                 && !closed.is_revoked(holder, record.issued, now)
         };
-        let holders = self.store.holders()?.into_iter().filter(|(holder, record)| counts(holder, record));
+        let holders =
+            self.store.access().holders()?.into_iter().filter(|(holder, record)| counts(holder, record));
         let workers = holders.map(|(Holder { role, name }, record)| Certificate {
             role: role.label(),
             name,
@@ -407,7 +408,7 @@ mod tests {
         let issued = now + 1_000;
         let serial = Serial("01".into());
         let record = HolderRecord { key: "k".into(), serial, issued, not_after: issued + 500 };
-        store.change_access::<_, StoreError>(|tables| tables.put_holder(&holder, &record)).unwrap();
+        store.access().change::<_, StoreError>(|tables| tables.put_holder(&holder, &record)).unwrap();
 
         let peer = Peer { address: ([127, 0, 0, 1], 1).into(), identity: None, speed: LineSpeed::default() };
         let request = v1::RevokeIdentityRequest { role: v1::Role::Worker.into(), name: "w".into() };
@@ -415,7 +416,7 @@ mod tests {
         let closed = access.closed().unwrap();
         let is_revoked = |issued| closed.is_revoked(&holder, issued, now + 1_100);
         assert_eq!([issued, issued + 1].map(is_revoked), [true, false]);
-        assert_eq!(store.revoked().unwrap()[&holder], issued, "after a restart, too");
+        assert_eq!(store.access().revoked().unwrap()[&holder], issued, "after a restart, too");
     }
 
     #[test]

@@ -172,7 +172,7 @@ impl Access {
     pub(crate) fn note(&self, note: Note) {
         let (store, time_ms) = (Arc::clone(&self.store), Clock::unix_ms());
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = store.note(note, time_ms) {
+            if let Err(error) = store.access().note(note, time_ms) {
                 tracing::error!(%error, "the audit log could not be written");
             }
         });
@@ -243,7 +243,7 @@ impl Closed {
         let current = Current::new(&own).map_err(|error| error.to_string())?;
         let acceptor = identity::server(Arc::clone(&current), authority.certificate())
             .map_err(|error| error.to_string())?;
-        let revoked = RwLock::new(store.revoked().map_err(|error| error.to_string())?);
+        let revoked = RwLock::new(store.access().revoked().map_err(|error| error.to_string())?);
         let enrolments = Mutex::new(enrol::Bucket::full(settings.enrolments_per_minute));
         Ok(Self { authority, current, acceptor, settings, revoked, enrolments })
     }

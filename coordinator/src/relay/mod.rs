@@ -19,11 +19,9 @@ mod upstream;
 mod vectors;
 
 use crate::{
-    health::Part,
     run::{Command, RunContext, RunHandle, sums::adds_up},
     service::Replies,
 };
-use connections::Connections;
 use futures::stream;
 use identity::Connector;
 use proto::{
@@ -41,14 +39,15 @@ use session::Uplink;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
-use vectors::ExpectedVectors;
+use upstream::UpstreamLink;
+use vectors::VectorCache;
 
 pub(crate) use connections::WORKERS_MAX;
 pub(crate) use session::UpstreamSession;
@@ -74,8 +73,8 @@ struct Passed {
 pub(crate) struct Relay {
     name: WorkerName,
     parts: RunContext,
-    /// Present once the relay has joined the coordinator.
-    connections: OnceLock<Connections>,
+    pub(crate) link: Arc<UpstreamLink>,
+    pub(crate) vectors: Arc<VectorCache>,
     /// Whether the coordinator takes sums; an older one gets each update.
     takes_sums: AtomicBool,
     uplinks: Mutex<BTreeMap<String, Uplink>>,
@@ -83,7 +82,6 @@ pub(crate) struct Relay {
     regions: Mutex<BTreeMap<String, Option<mpsc::Sender<Order>>>>,
     /// The last update of each run and worker that went through by itself.
     passed: Mutex<BTreeMap<(String, String), Passed>>,
-    expected: ExpectedVectors,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -93,16 +91,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Relay {
     /// A relay to which nobody is connected, and which has not joined the coordinator.
     pub(crate) fn new(name: WorkerName, parts: RunContext) -> Arc<Self> {
-        parts.health.waits_for(Part::Upstream, "the relay has not joined the coordinator yet");
+        let link = Arc::new(UpstreamLink::new(parts.health.clone()));
+        let vectors = Arc::new(VectorCache::new(Arc::clone(&link), &parts));
         Arc::new(Self {
             name,
             parts,
-            connections: OnceLock::new(),
+            link,
+            vectors,
             takes_sums: AtomicBool::new(false),
             uplinks: Mutex::default(),
             regions: Mutex::default(),
             passed: Mutex::default(),
-            expected: ExpectedVectors::default(),
         })
     }
 
@@ -133,13 +132,13 @@ impl Relay {
         let run = match &body {
             Body::Welcome(_) | Body::Refusal(_) | Body::Heartbeat(_) => return,
             Body::Assignment(order) => {
-                self.expect_round(order);
+                self.vectors.expect_round(order);
                 self.open_region(order);
                 Some(&order.run)
             }
             Body::Evaluate(order) => {
                 let vectors = [&order.model, &order.packed, &order.buffers];
-                self.expected.add(&order.run, vectors.into_iter().flatten());
+                self.vectors.add(&order.run, vectors.into_iter().flatten());
                 Some(&order.run)
             }
             Body::Closed(closed) => Some(&closed.run),
@@ -147,7 +146,7 @@ impl Relay {
                 // A round that is given up begins anew.
                 lock(&self.passed).remove(&(abandon.run.clone(), worker.to_owned()));
                 if !matches!(abandon.reason(), AbandonReason::Deadline | AbandonReason::Paused) {
-                    self.forget_run(&abandon.run);
+                    self.vectors.forget_run(&abandon.run);
                 }
                 Some(&abandon.run)
             }
@@ -225,7 +224,7 @@ impl Relay {
         });
         let first = UploadRequest { body: Some(Sent::Header(header.clone())) };
         let requests = futures::StreamExt::chain(stream::iter([first]), rest);
-        let answered = match self.vectors() {
+        let answered = match self.link.vectors() {
             Ok(mut client) => client.upload(requests).await,
             Err(status) => Err(status),
         };

@@ -4,7 +4,7 @@
 //! makes another one. One that the coordinator refuses is lost: the sessions of those who were in it end, so that they
 //! are asked again for what is still wanted.
 
-use super::{Passed, Relay, members::RoundMembers};
+use super::{Passed, Relay, members::RoundMembers, sums::send_sum};
 use crate::{
     machine::{Decision, Event},
     run::{Command, Delivery, RunHandle, Shared},
@@ -351,7 +351,7 @@ impl Region {
             };
             let (relay, answers, key) = (Arc::clone(relay), answers.clone(), round.key.clone());
             round.sending = Some(AbortOnDropHandle::new(tokio::spawn(async move {
-                let verdict = relay.send_sum(header, accumulators).await;
+                let verdict = send_sum(&relay.link, header, accumulators).await;
                 let _ = answers.send((key, verdict)).await;
             })));
         }

@@ -72,7 +72,7 @@ impl Relay {
             let text = format!("relay `{}` cannot reach the coordinator: {why}", self.name);
             (ErrorCode::Draining, text)
         };
-        let connections = self.connections().map_err(|status| absent(status.message()))?;
+        let connections = self.link.connections().map_err(|status| absent(status.message()))?;
         let (mut client, seat) = connections.session();
         let (out, queue) = mpsc::channel(limits::SESSION_QUEUE);
         let _ = out.try_send(WorkerMessage { body: Some(Said::Hello(hello)) });

@@ -1,6 +1,6 @@
 //! Sending a sum: offered until the coordinator has answered, from where a broken transfer stopped.
 
-use super::Relay;
+use super::upstream::UpstreamLink;
 use algorithms::fold::Accumulator;
 use bytes::Bytes;
 use futures::{StreamExt, future, stream};
@@ -28,60 +28,62 @@ impl AsRef<[u8]> for Payload {
     }
 }
 
-impl Relay {
-    /// Sends a sum until there is a verdict. Whoever drops this gives it up.
-    pub(super) async fn send_sum(
-        &self,
-        header: UploadHeader,
-        accumulators: Vec<Accumulator>,
-    ) -> UploadVerdict {
-        let parts: Vec<Bytes> = accumulators.into_iter().map(|one| Bytes::from_owner(Payload(one))).collect();
-        let hashed = parts.clone();
-        let digest = tokio::task::spawn_blocking(move || {
-            let mut hasher = blake3::Hasher::new();
-            for part in &hashed {
-                hasher.update(part);
-            }
-            Digest(*hasher.finalize().as_bytes())
-        });
-        let digest = digest.await.expect("hashing does not fail").0.to_vec();
-        let header = UploadHeader { digest, ..header };
-        let mut pause = RETRY_FIRST;
-        loop {
-            match self.offer_sum(&header, &parts).await {
-                Ok(verdict) => return verdict,
-                Err(status) => {
-                    let (run, round, why) = (&header.run, header.round, status.message());
-                    tracing::warn!(run, round, why, "a sum did not arrive, offering it again");
-                }
-            }
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
+/// Sends a sum until there is a verdict. Whoever drops this gives it up.
+pub(super) async fn send_sum(
+    link: &UpstreamLink,
+    header: UploadHeader,
+    accumulators: Vec<Accumulator>,
+) -> UploadVerdict {
+    let parts: Vec<Bytes> = accumulators.into_iter().map(|one| Bytes::from_owner(Payload(one))).collect();
+    let hashed = parts.clone();
+    let digest = tokio::task::spawn_blocking(move || {
+        let mut hasher = blake3::Hasher::new();
+        for part in &hashed {
+            hasher.update(part);
         }
+        Digest(*hasher.finalize().as_bytes())
+    });
+    let digest = digest.await.expect("hashing does not fail").0.to_vec();
+    let header = UploadHeader { digest, ..header };
+    let mut pause = RETRY_FIRST;
+    loop {
+        match offer_sum(link, &header, &parts).await {
+            Ok(verdict) => return verdict,
+            Err(status) => {
+                let (run, round, why) = (&header.run, header.round, status.message());
+                tracing::warn!(run, round, why, "a sum did not arrive, offering it again");
+            }
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(RETRY_MAX);
     }
+}
 
-    async fn offer_sum(&self, header: &UploadHeader, parts: &[Bytes]) -> Result<UploadVerdict, Status> {
-        let (start, started) = oneshot::channel();
-        let (mut start, parts) = (Some(start), parts.to_vec());
-        let payload =
-            stream::once(started).filter_map(|offset| future::ready(offset.ok())).flat_map(move |offset| {
-                let chunk = |chunk| UploadRequest { body: Some(Sent::Chunk(chunk)) };
-                stream::iter(chunks(parts.clone(), offset).map(chunk))
-            });
-        let first = UploadRequest { body: Some(Sent::Header(header.clone())) };
-        let requests = stream::iter([first]).chain(payload);
-        let mut replies = self.vectors()?.upload(requests).await?.into_inner();
-        while let Some(reply) = replies.message().await? {
-            match reply.body {
-                Some(Reply::Verdict(verdict)) => return Ok(verdict),
-                Some(Reply::Ready(ready)) => {
-                    if let Some(start) = start.take() {
-                        let _ = start.send(ready.offset);
-                    }
+async fn offer_sum(
+    link: &UpstreamLink,
+    header: &UploadHeader,
+    parts: &[Bytes],
+) -> Result<UploadVerdict, Status> {
+    let (start, started) = oneshot::channel();
+    let (mut start, parts) = (Some(start), parts.to_vec());
+    let payload =
+        stream::once(started).filter_map(|offset| future::ready(offset.ok())).flat_map(move |offset| {
+            let chunk = |chunk| UploadRequest { body: Some(Sent::Chunk(chunk)) };
+            stream::iter(chunks(parts.clone(), offset).map(chunk))
+        });
+    let first = UploadRequest { body: Some(Sent::Header(header.clone())) };
+    let requests = stream::iter([first]).chain(payload);
+    let mut replies = link.vectors()?.upload(requests).await?.into_inner();
+    while let Some(reply) = replies.message().await? {
+        match reply.body {
+            Some(Reply::Verdict(verdict)) => return Ok(verdict),
+            Some(Reply::Ready(ready)) => {
+                if let Some(start) = start.take() {
+                    let _ = start.send(ready.offset);
                 }
-                None => {}
             }
+            None => {}
         }
-        Err(Status::unavailable("closed without a verdict"))
     }
+    Err(Status::unavailable("closed without a verdict"))
 }

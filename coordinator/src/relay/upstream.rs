@@ -1,18 +1,35 @@
 //! The coordinator above: the relay joins it, and then follows its health. A relay whose coordinator is away can do
 //! nothing for its workers, and says so.
 
-use super::{Relay, Upstream, connections::Connections};
-use crate::health::Part;
+use super::{Upstream, connections::Connections};
+use crate::health::{Health, Part};
 use futures::future::BoxFuture;
 use proto::{health::is_serving, limits::CALL, line::PacedChannel, v1::fleet_client::FleetClient};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 /// Pause before the coordinator is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-impl Relay {
+/// The way from a relay to the coordinator above.
+pub(crate) struct UpstreamLink {
+    /// Present once the relay has joined the coordinator.
+    connections: OnceLock<Connections>,
+    health: Health,
+}
+
+impl UpstreamLink {
+    /// A link that has not joined the coordinator, as health tells from now on.
+    pub(super) fn new(health: Health) -> Self {
+        health.waits_for(Part::Upstream, "the relay has not joined the coordinator yet");
+        Self { connections: OnceLock::new(), health }
+    }
+
     /// Connections to the coordinator.
     pub(super) fn connections(&self) -> Result<&Connections, Status> {
         let early = || Status::unavailable("the relay has not joined the coordinator yet");
@@ -25,14 +42,17 @@ impl Relay {
     }
 
     /// Joins the coordinator, and tells health whether it serves, until the relay stops.
-    pub(crate) async fn follow_coordinator(self: Arc<Self>, joining: BoxFuture<'static, Option<Upstream>>) {
-        let stop = self.parts.stop.clone();
+    pub(crate) async fn follow(
+        self: Arc<Self>,
+        joining: BoxFuture<'static, Option<Upstream>>,
+        stop: CancellationToken,
+    ) {
         let following = async {
             let Some(upstream) = joining.await else { return };
             let connections = self.connections.get_or_init(|| Connections::new(upstream));
             loop {
                 let why = self.listen_to_health(connections).await;
-                self.parts.health.failed(Part::Upstream, &why);
+                self.health.failed(Part::Upstream, &why);
                 sleep(PAUSE).await;
             }
         };
@@ -53,8 +73,8 @@ impl Relay {
         };
         loop {
             match told.message().await {
-                Ok(Some(answer)) if is_serving(&answer) => self.parts.health.works(Part::Upstream),
-                Ok(Some(_)) => self.parts.health.failed(Part::Upstream, "it cannot work at present"),
+                Ok(Some(answer)) if is_serving(&answer) => self.health.works(Part::Upstream),
+                Ok(Some(_)) => self.health.failed(Part::Upstream, "it cannot work at present"),
                 Ok(None) => return "it has stopped".to_owned(),
                 Err(status) => return status.message().to_owned(),
             }

@@ -1,6 +1,7 @@
 //! Vectors on their way down: each is fetched once, kept on the disk under its digest, and served from there.
 
-use super::{Relay, lock};
+use super::{lock, upstream::UpstreamLink};
+use crate::{fleet::Fleet, run::RunContext, store::Store};
 use proto::{
     chunk::Assembler,
     digest::Digest,
@@ -27,14 +28,22 @@ struct Named {
     lengths: [BTreeMap<Digest, u64>; 2],
 }
 
-/// Vectors that workers will ask for, and those that are being fetched.
-#[derive(Debug, Default)]
-pub(super) struct ExpectedVectors {
+/// Vectors that workers will ask for, those that are being fetched, and the places where they come from and stay.
+pub(crate) struct VectorCache {
+    link: Arc<UpstreamLink>,
+    store: Arc<Store>,
+    fleet: Arc<Fleet>,
     runs: Mutex<BTreeMap<String, Named>>,
     fetching: Mutex<BTreeMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
 }
 
-impl ExpectedVectors {
+impl VectorCache {
+    /// A cache that expects nothing.
+    pub(super) fn new(link: Arc<UpstreamLink>, parts: &RunContext) -> Self {
+        let (store, fleet) = (Arc::clone(&parts.store), Arc::clone(&parts.fleet));
+        Self { link, store, fleet, runs: Mutex::default(), fetching: Mutex::default() }
+    }
+
     /// Adds vectors that a run has named.
     pub(super) fn add<'a>(&self, run: &str, vectors: impl Iterator<Item = &'a VectorRef>) {
         let mut runs = lock(&self.runs);
@@ -59,25 +68,23 @@ impl ExpectedVectors {
     fn length(&self, run: &str, digest: Digest) -> Option<u64> {
         lock(&self.runs).get(run)?.lengths.iter().find_map(|lengths| lengths.get(&digest).copied())
     }
-}
 
-impl Relay {
     /// Expects the vectors of a round, and removes those that no run needs any more.
     pub(super) fn expect_round(&self, order: &Assignment) {
-        if self.expected.turn(&order.run, order.round) {
+        if self.turn(&order.run, order.round) {
             let digest = |vector: &VectorRef| Digest::from_bytes(&vector.digest).ok();
             let digests: BTreeSet<Digest> = order.vectors.iter().filter_map(digest).collect();
-            self.parts.fleet.collect_vectors(&order.run, digests);
+            self.fleet.collect_vectors(&order.run, digests);
         }
-        self.expected.add(&order.run, order.vectors.iter());
+        self.add(&order.run, order.vectors.iter());
     }
 
     /// Removes the vectors of a run that is over, unless others need them.
     pub(super) fn forget_run(&self, run: &str) {
-        if lock(&self.expected.runs).remove(run).is_some() {
+        if lock(&self.runs).remove(run).is_some() {
             // Each call keeps those of the one before.
             for _ in 0..2 {
-                self.parts.fleet.collect_vectors(run, BTreeSet::new());
+                self.fleet.collect_vectors(run, BTreeSet::new());
             }
         }
     }
@@ -92,25 +99,25 @@ impl Relay {
         if self.holds(digest)? {
             return Ok(None);
         }
-        let Some(length) = self.expected.length(&request.run, digest) else {
-            return Ok(Some(self.vectors()?.fetch(request.clone()).await?.into_inner()));
+        let Some(length) = self.length(&request.run, digest) else {
+            return Ok(Some(self.link.vectors()?.fetch(request.clone()).await?.into_inner()));
         };
         // Goes on if the worker that asks has no more patience: the next one finds what has arrived.
-        let (relay, run) = (Arc::clone(self), request.run.clone());
-        let fetched = tokio::spawn(async move { relay.fetch_once(&run, digest, length).await });
+        let (cache, run) = (Arc::clone(self), request.run.clone());
+        let fetched = tokio::spawn(async move { cache.fetch_once(&run, digest, length).await });
         fetched.await.map_err(|error| Status::internal(error.to_string()))??;
         Ok(None)
     }
 
     fn holds(&self, digest: Digest) -> Result<bool, Status> {
-        Ok(self.parts.store.blobs().reader(digest)?.is_some())
+        Ok(self.store.blobs().reader(digest)?.is_some())
     }
 
     async fn fetch_once(&self, run: &str, digest: Digest, length: u64) -> Result<(), Status> {
-        let turn = Arc::clone(lock(&self.expected.fetching).entry(digest).or_default());
+        let turn = Arc::clone(lock(&self.fetching).entry(digest).or_default());
         let _one_at_a_time = turn.lock().await;
         let kept = self.fetch_and_keep(run, digest, length).await;
-        lock(&self.expected.fetching).remove(&digest);
+        lock(&self.fetching).remove(&digest);
         kept
     }
 
@@ -119,11 +126,11 @@ impl Relay {
             return Ok(());
         }
         let vector = Arc::new(self.fetch(run, digest, length).await?);
-        let store = Arc::clone(&self.parts.store);
+        let store = Arc::clone(&self.store);
         tokio::task::spawn_blocking(move || store.blobs().put(&vector))
             .await
             .map_err(|error| Status::internal(error.to_string()))??;
-        self.parts.fleet.keep_also(run, digest);
+        self.fleet.keep_also(run, digest);
         Ok(())
     }
 
@@ -153,7 +160,7 @@ impl Relay {
             run: run.to_owned(),
         };
         let stalled = |_| Status::unavailable(format!("no byte for {} s", STALL.as_secs()));
-        let mut client = self.vectors()?;
+        let mut client = self.link.vectors()?;
         let mut chunks = timeout(STALL, client.fetch(request)).await.map_err(stalled)??.into_inner();
         while let Some(chunk) = timeout(STALL, chunks.message()).await.map_err(stalled)?? {
             assembler.push(&chunk).map_err(|error| Status::unavailable(error.to_string()))?;

@@ -5,38 +5,38 @@
 //! evaluating happen on blocking threads.
 //!
 //! Its data are parts that know nothing of each other: [`EventLog`], [`Uploads`], [`PendingMetrics`], [`RunDisplay`],
-//! [`Background`] and [`CommitLock`]. The methods here and in `rounds` say in which order they are used.
+//! [`Background`], [`CommitLock`], [`Introductions`] and [`DueReset`]; [`SecureRound`] borrows some of them. The methods
+//! here and in `rounds` say in which order they are used.
 
 use super::{
-    Command, Delivery, RunHandle, Shared, agree,
+    Command, RunHandle, Shared, agree,
     background::Background,
     display::RunDisplay,
     event_log::EventLog,
-    flow::put_update,
+    introductions::{Introductions, introduction_ms},
     messages,
     metrics::PendingMetrics,
     private::PrivacyRules,
     reset::DueReset,
     resume::{self, ResumeError},
     rounds::CommitLock,
-    secure::SecureSessions,
+    secure::SecureRound,
     together::OrdersTogether,
-    uploads::{Update, Uploads},
+    uploads::Uploads,
 };
 use crate::{
     Clock, ModelHost,
     access::{Access, audit, audit::Note},
     fleet::Fleet,
     health::Health,
-    machine::{Action, Decision, End, Event, Kept, Machine, Refusal, Rules, Token},
+    machine::{Action, Decision, End, Event, Machine, Rules, Token},
     memory,
     private::{PrivateAggregator, Secret},
-    store::{BeginError, RunRecord, Store},
+    store::{BeginError, RunRecord, Store, begin_run},
     view,
 };
 use algorithms::MODEL;
 use proto::{
-    digest::Digest,
     event::RunEvent,
     model::FirstModel,
     spec::SpecError,
@@ -71,7 +71,9 @@ pub(crate) struct Actor {
     pub(super) record: RunRecord,
     pub(super) log: EventLog,
     pub(super) uploads: Uploads,
-    pub(super) secure: SecureSessions,
+    introductions: Introductions,
+    /// The last secure round whose members each worker was told since it connected.
+    told: BTreeMap<String, u64>,
     pub(super) metrics: PendingMetrics,
     pub(super) display: RunDisplay,
     pub(super) background: Background,
@@ -99,7 +101,8 @@ impl Actor {
         let actor = Self {
             log: EventLog::new(next_sequence, record.has_ended()),
             uploads: Uploads::default(),
-            secure: SecureSessions::default(),
+            introductions: Introductions::default(),
+            told: BTreeMap::new(),
             metrics: PendingMetrics::default(),
             display: RunDisplay::new(&record, &machine),
             background: Background::new(results),
@@ -174,7 +177,7 @@ impl Actor {
                 }
                 self.tell_machine(event).await;
             }
-            Command::Introduced { worker, said } => self.introduced(worker, &said).await,
+            Command::Introduced { worker, said } => self.introduced(&worker, &said).await,
             Command::DeliverMasked { update, reply } => self.deliver_masked(*update, reply).await,
             Command::Unfit { worker, why } => {
                 self.display.note_unfit(&worker, why);
@@ -208,7 +211,9 @@ impl Actor {
                 let revived = self.revive().await;
                 let _ = reply.send(revived.map(|()| self.display.summary()));
             }
-            Command::ResetStates { reason, is_restored } => self.want_reset(reason, is_restored),
+            Command::ResetStates { reason, is_restored } => {
+                self.reset.want(&self.shared, reason, is_restored);
+            }
             Command::GiveWay { to, reply } => {
                 let _ = reply.send(self.give_way(&to).await);
             }
@@ -265,6 +270,75 @@ impl Actor {
         }
     }
 
+    /// Tells the machine that a worker is there; in a secure run once it has introduced itself, as all who were asked.
+    async fn join(&mut self, worker: String) {
+        if self.shared.spec.secure.is_none() {
+            return self.handle(Event::Joined { worker }).await;
+        }
+        self.told.remove(&worker);
+        self.send(&worker, Body::Introduce(v1::Introduce { run: self.shared.id.clone() }));
+        if self.introductions.ask(worker) {
+            // From the first one on: whoever comes and goes does not prolong it.
+            let at = self.parts.clock.now() + introduction_ms(self.machine.rules());
+            self.timers.insert((at, Token::Introductions));
+        }
+    }
+
+    /// Lets the others in without those that were asked and are silent.
+    async fn end_introductions(&mut self) {
+        let seconds = introduction_ms(self.machine.rules()) as f64 / 1_000.0;
+        for worker in self.introductions.expire() {
+            let why = format!(
+                "it was asked for its keys and has not answered for {seconds} s; it takes part as soon as it does"
+            );
+            self.turn_away(&worker, why);
+        }
+        self.let_in().await;
+    }
+
+    /// Takes the introduction of a worker that was asked for it.
+    async fn introduced(&mut self, worker: &str, said: &v1::Introduction) {
+        if !self.introductions.was_asked(worker) {
+            return;
+        }
+        match self.introductions.accept(worker, said, &mut self.record, &self.machine) {
+            Ok(()) => self.display.note_unfit(worker, None),
+            Err(why) => self.turn_away(worker, why),
+        }
+        self.let_in().await;
+    }
+
+    /// Notes that a worker will not introduce itself, and why if it says so; gives whether it was asked.
+    async fn dismiss(&mut self, worker: &str, why: Option<String>) -> bool {
+        let was_asked = self.introductions.dismiss(worker);
+        if was_asked {
+            if let Some(why) = why {
+                self.turn_away(worker, why);
+            }
+            self.let_in().await;
+        }
+        was_asked
+    }
+
+    /// Lets all in together that have introduced themselves, unless somebody is waited for.
+    async fn let_in(&mut self) {
+        let Some(ready) = self.introductions.take_ready() else { return };
+        self.timers.retain(|(_, token)| *token != Token::Introductions);
+        if !ready.is_empty() {
+            self.machine.gather();
+            for worker in ready {
+                self.handle(Event::Joined { worker }).await;
+            }
+            self.handle(Event::Gathered).await;
+        }
+    }
+
+    fn turn_away(&mut self, worker: &str, why: String) {
+        tracing::warn!(worker, run = self.shared.id, "cannot take part: {why}");
+        self.display.note_unfit(worker, Some(why));
+        self.flush();
+    }
+
     pub(super) async fn handle(&mut self, event: Event) {
         let actions = self.decide(event);
         self.act(actions).await;
@@ -279,59 +353,6 @@ impl Actor {
             }
         }
         self.machine.handle(event, self.parts.clock.now())
-    }
-
-    async fn deliver(&mut self, mut upload: Delivery, reply: oneshot::Sender<Decision>) {
-        if self.shared.is_asynchronous() {
-            return self.deliver_to_buffer(upload, reply).await;
-        }
-        let loss = upload.facts.train_loss;
-        self.shared.privacy.redact_facts(&mut upload);
-        let Delivery { worker, round, facts, fold_facts, payload } = upload;
-        // Asked before folding: the verdict below is final, so the fold comes first.
-        let mut event = Event::Update { worker: worker.clone(), round, facts };
-        if self.machine.offer(&worker, round) == Decision::Accept {
-            let draws = self.machine.draws(&worker);
-            let update = Update { worker: worker.clone(), payload, facts: fold_facts, draws, loss };
-            let state = self.record.privacy.as_ref();
-            match self.uploads.add(update, &self.shared, &self.parts, state).await {
-                Ok(None) => {}
-                Ok(Some(Refusal { reason, detail })) => {
-                    event = Event::Rejected { worker, round, reason, detail };
-                }
-                Err(reason) => return self.handle(Event::Failed { reason }).await,
-            }
-        } else {
-            payload.give_to(&self.shared.buffers);
-        }
-        let actions = self.decide(event);
-        let _ = reply.send(decision_in(&actions));
-        self.act(actions).await;
-    }
-
-    /// Makes an update of a run without rounds durable, and tells the machine.
-    pub(super) async fn deliver_to_buffer(&mut self, upload: Delivery, reply: oneshot::Sender<Decision>) {
-        if self.machine.holds_back() {
-            return self.commit_lock.hold(upload, reply);
-        }
-        let Delivery { worker, round, facts, fold_facts, payload } = upload;
-        let digest = if self.machine.offer(&worker, round) == Decision::Accept {
-            match put_update(&self.shared, &self.parts, payload).await {
-                Ok(Some(digest)) => digest,
-                // The coordinator stops, and the worker offers the update to the next one.
-                Ok(None) => return,
-                Err(reason) => return self.handle(Event::Failed { reason }).await,
-            }
-        } else {
-            payload.give_to(&self.shared.buffers);
-            Digest([0; 32])
-        };
-        let kept = Kept { digest, steps: fold_facts.steps, lr: fold_facts.lr };
-        let actions = self.decide(Event::Stored { worker, round, facts, kept });
-        let decision = decision_in(&actions);
-        self.act(actions).await;
-        // Said when it is durable.
-        let _ = reply.send(decision);
     }
 
     pub(super) async fn act(&mut self, actions: Vec<Action>) {
@@ -349,7 +370,7 @@ impl Actor {
                         order.together = orders.with(&worker);
                     }
                     self.send(&worker, Body::Assignment(order));
-                    self.tell_members(&worker);
+                    self.secure_round().tell_members(&worker);
                 }
                 Action::AskModel { worker } => {
                     let (run, spec) = (self.shared.id.clone(), self.shared.spec_json.clone());
@@ -374,9 +395,14 @@ impl Actor {
                     self.keep_workers_scores(round);
                 }
                 Action::Seal { round } => due.extend(self.seal(round).await),
-                Action::AskVote { worker } => self.ask_vote(&worker),
-                Action::AskShares { worker, helper, votes } => self.ask_shares(&worker, helper, votes),
-                Action::Unmask { round, masks } => due.extend(self.unmask(round, masks).await),
+                Action::AskVote { worker } => self.secure_round().ask_vote(&worker),
+                Action::AskShares { worker, helper, votes } => {
+                    self.secure_round().ask_shares(&worker, helper, votes);
+                }
+                Action::Unmask { round, masks } => {
+                    let unmasked = self.secure_round().unmask(round, masks).await;
+                    due.extend(self.decide(unmasked));
+                }
                 Action::DropUploads => self.release(),
                 Action::Commit { .. } => self.commit(action),
                 Action::Quarantine { worker } => {
@@ -395,6 +421,23 @@ impl Actor {
         self.parts.fleet.send(worker, CoordinatorMessage { body: Some(body) });
     }
 
+    /// The handler of the open round of a secure run.
+    pub(super) fn secure_round(&mut self) -> SecureRound<'_> {
+        let Self { machine, parts, shared, record, uploads, display, told, .. } = self;
+        SecureRound { round: machine.round(), parts, shared, record, uploads, display, told }
+    }
+
+    /// Goes on with the set that was being summed up when the coordinator stopped, before the machine starts.
+    async fn resume_closing(&mut self) {
+        let Some(state) = self.record.secure.as_ref().and_then(|secure| secure.closing.clone()) else {
+            return;
+        };
+        match self.secure_round().restore(state).await {
+            Ok((closing, counted)) => self.machine.lend_closing(closing, &counted),
+            Err(reason) => self.handle(Event::Failed { reason }).await,
+        }
+    }
+
     /// Sets the machine going, and tells it who is there.
     pub(super) async fn start(&mut self) {
         self.choose_schema().await;
@@ -402,7 +445,7 @@ impl Actor {
         self.machine.gather();
         self.handle(Event::Start).await;
         // Updates may come before their workers are assigned anything.
-        self.circle();
+        self.secure_round().circle();
         for worker in self.parts.fleet.quarantined() {
             self.handle(Event::Quarantine { worker, on: true }).await;
         }
@@ -418,7 +461,8 @@ impl Actor {
         self.machine = Machine::new(Rules::from(&record.spec), record.restored());
         self.timers.clear();
         // All are asked once more to introduce themselves.
-        self.secure = SecureSessions::default();
+        self.introductions = Introductions::default();
+        self.told.clear();
         self.display.forget_progress();
         self.record = record;
         self.parts.fleet.add_run(self.handle_of_run());
@@ -438,8 +482,10 @@ impl Actor {
             return self.handle(Event::Failed { reason }).await;
         }
         let (store, mut record) = (Arc::clone(&self.parts.store), self.record.clone());
-        let begun =
-            tokio::task::spawn_blocking(move || store.begin(&mut record, model).map(|()| record)).await;
+        let begun = tokio::task::spawn_blocking(move || {
+            begin_run(store.blobs(), &mut record, model).map(|()| record)
+        })
+        .await;
         let begun = match begun {
             Ok(Ok(record)) => self.reload(record).map_err(BeginError::from),
             Ok(Err(error)) => Err(error),

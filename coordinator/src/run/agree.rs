@@ -3,7 +3,7 @@
 use super::RunContext;
 use crate::{
     memory,
-    store::{BeginError, RunRecord, Stored},
+    store::{BeginError, RunRecord, Stored, begin_run},
 };
 use proto::{
     model::{FirstModel, ModelParts},
@@ -43,7 +43,7 @@ async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunReco
         memory::check_room(own.initial.len(), &record.spec, &config).map_err(|error| error.to_string())?;
         let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
         let first = FirstModel { parts, weights: own.initial, ..FirstModel::default() };
-        store.begin(&mut record, first).map_err(|error: BeginError| error.to_string())?;
+        begin_run(store.blobs(), &mut record, first).map_err(|error: BeginError| error.to_string())?;
         Ok(record)
     });
     made.await.map_err(|error| error.to_string())?

@@ -1,24 +1,31 @@
 //! Closing a round durably: means, server rule, vectors to disk, record to the store. Runs on a
 //! blocking thread; a store that fails is tried again until it is mended, with nothing lost.
 
-use super::{Shared, aggregate::BLOCK, flow::Batch, private::Noise};
+use super::{
+    Shared,
+    aggregate::BLOCK,
+    combine::{FOLDER, centre_name},
+    flow::Batch,
+    private::Noise,
+};
 use crate::{
     closing::{Closing, close_moved, close_round, close_void, tell_noisy_metrics},
     health::{Health, Part},
     host::missing_server_step,
     machine::Counted,
-    spool::Spool,
+    spool::{Spool, SpoolError},
     store::{Payment, Release, RunRecord, Store, StoreError, StoredEvent},
 };
 use algorithms::{
     Algorithm, MODEL, RoundFacts, Vector, Vectors,
     average::Average,
+    combine::Combiner,
     fold::{Accumulator, drain_into},
     own::ServerStep,
 };
 use proto::{digest::Digest, event::Metrics};
 use rayon::prelude::*;
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// Pauses of a store that fails, the first and the longest.
@@ -142,6 +149,26 @@ impl Job {
             Some(combiner) => self.combined(combiner),
             None => self.means().map(Ok),
         }
+    }
+
+    /// The means of a round by a combiner that sees all of it; `None` when the coordinator stops.
+    fn combined(&mut self, combiner: Combiner) -> Option<Result<Vectors, String>> {
+        let spool = self.spool.take()?;
+        let mut centres = Vectors::new();
+        for fold in &self.shared.folds {
+            if let Some(digest) = self.record.vectors.get(&centre_name(fold.into)) {
+                let centre = self.retry(|job| job.store.blobs().get(*digest, Vec::new))?;
+                centres.insert(fold.into.to_owned(), centre);
+            }
+        }
+        let centre = |fold: &str| centres.get(fold).cloned();
+        self.retry(|job| match spool.combine(&combiner, &job.shared.folds, centre) {
+            Ok(means) => Ok(Ok(means)),
+            Err(SpoolError::File(error)) => {
+                Err(StoreError::Directory { path: PathBuf::from(FOLDER), detail: error.to_string() })
+            }
+            Err(error) => Ok(Err(error.to_string())),
+        })
     }
 
     /// Lets somebody compute the server's step, where no formula says it. `None` when the coordinator stops.

@@ -13,48 +13,41 @@ pub(crate) enum Unfit {
     Lacks(String),
 }
 
-impl Shared {
-    /// Whether it is known what the run trains.
-    pub(crate) fn has_model(&self) -> bool {
-        self.spec.external().is_none_or(|model| !model.tensors.is_empty())
+/// Whether a worker that offers this can train the run.
+pub(crate) fn fits(run: &Shared, worker: &str, offers: &Offers) -> Result<(), Unfit> {
+    if run.without.contains(worker) {
+        return Err(Unfit::Stranger);
     }
-
-    /// Whether a worker that offers this can train the run.
-    pub(crate) fn fits(&self, worker: &str, offers: &Offers) -> Result<(), Unfit> {
-        if self.without.contains(worker) {
-            return Err(Unfit::Stranger);
-        }
-        match &self.spec.model {
-            ModelSpec::External(model) => trains(&self.spec, model, offers)
-                .ok_or(Unfit::Stranger)?
-                .map_err(|error| Unfit::Lacks(error.detail))?,
-            ModelSpec::Flat { .. } => {}
-            _ if offers.datasets.contains(&self.spec.data.name) => {}
-            _ => return Err(Unfit::Stranger),
-        }
-        check_relay(&self.spec, offers).map_err(|error| Unfit::Lacks(error.detail))?;
-        let needed = [
-            (!self.has_model(), proto::FIRST_WEIGHTS),
-            (self.spec.data.schema.is_some(), proto::SCHEMA),
-            (self.spec.algorithm.is_own(), proto::OWN_RULES),
-            (self.spec.secure.is_some_and(|secure| secure.range.is_some()), proto::NARROW_SUMS),
-            (self.spec.secure.is_some() && self.spec.compression.is_some(), proto::COMMON_PLACES),
-            (self.packing.is_some(), proto::COMPRESSION),
-            (self.packing.is_some() && self.spec.keeps_parts(), proto::PERSONAL_PARTS),
-        ];
-        let lacks = |(needs, feature): &(bool, &str)| {
-            *needs && !offers.capabilities.iter().any(|capability| capability == feature)
-        };
-        if lacks(&(self.spec.secure.is_some(), proto::MASKS)) {
-            let why = "its owner has not given it the federation's secret, or its version of starling is an older one: \
-                       the run has secure aggregation, for which `secure.secret` stands in the worker's configuration";
-            return Err(Unfit::Lacks(why.to_owned()));
-        }
-        match needed.iter().find(|needed| lacks(needed)) {
-            None => Ok(()),
-            Some((_, feature)) => {
-                Err(Unfit::Lacks(format!("its version of starling has no `{feature}`; a newer one has")))
-            }
+    match &run.spec.model {
+        ModelSpec::External(model) => trains(&run.spec, model, offers)
+            .ok_or(Unfit::Stranger)?
+            .map_err(|error| Unfit::Lacks(error.detail))?,
+        ModelSpec::Flat { .. } => {}
+        _ if offers.datasets.contains(&run.spec.data.name) => {}
+        _ => return Err(Unfit::Stranger),
+    }
+    check_relay(&run.spec, offers).map_err(|error| Unfit::Lacks(error.detail))?;
+    let needed = [
+        (!run.has_model(), proto::FIRST_WEIGHTS),
+        (run.spec.data.schema.is_some(), proto::SCHEMA),
+        (run.spec.algorithm.is_own(), proto::OWN_RULES),
+        (run.spec.secure.is_some_and(|secure| secure.range.is_some()), proto::NARROW_SUMS),
+        (run.spec.secure.is_some() && run.spec.compression.is_some(), proto::COMMON_PLACES),
+        (run.packing.is_some(), proto::COMPRESSION),
+        (run.packing.is_some() && run.spec.keeps_parts(), proto::PERSONAL_PARTS),
+    ];
+    let lacks = |(needs, feature): &(bool, &str)| {
+        *needs && !offers.capabilities.iter().any(|capability| capability == feature)
+    };
+    if lacks(&(run.spec.secure.is_some(), proto::MASKS)) {
+        let why = "its owner has not given it the federation's secret, or its version of starling is an older one: \
+                   the run has secure aggregation, for which `secure.secret` stands in the worker's configuration";
+        return Err(Unfit::Lacks(why.to_owned()));
+    }
+    match needed.iter().find(|needed| lacks(needed)) {
+        None => Ok(()),
+        Some((_, feature)) => {
+            Err(Unfit::Lacks(format!("its version of starling has no `{feature}`; a newer one has")))
         }
     }
 }

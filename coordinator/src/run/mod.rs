@@ -12,6 +12,7 @@ mod eligible;
 mod ending;
 mod event_log;
 pub(crate) mod flow;
+mod introductions;
 pub(crate) mod masked;
 mod messages;
 mod metrics;
@@ -28,8 +29,9 @@ mod together;
 mod uploads;
 
 pub(crate) use actor::{Actor, RunContext};
-pub(crate) use eligible::{Unfit, check_relay, trains};
+pub(crate) use eligible::{Unfit, check_relay, fits, trains};
 pub(crate) use private::payment;
+pub(crate) use reset::check_reset;
 
 use crate::{
     Config,
@@ -44,7 +46,6 @@ use algorithms::{
 };
 use buffers::Buffers;
 use masked::MaskedUpdate;
-use masks::Circle;
 use page::view::{BrokenTransfers, Cohort};
 use payload::{Payload, Receptacle};
 use private::PrivacyRules;
@@ -58,6 +59,7 @@ use proto::{
     v1::{Chunk, Introduction, Progress, RunDetail, RunSummary},
 };
 use resume::ResumeError;
+use secure::NewestCircle;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -247,8 +249,7 @@ pub(crate) struct Shared {
     waiting: AtomicUsize,
     parked: Mutex<BTreeMap<String, Parked>>,
     pub(crate) privacy: PrivacyRules,
-    /// Workers that mask together, of the newest round.
-    circle: Mutex<Option<Arc<Circle>>>,
+    pub(crate) circle: NewestCircle,
     /// Rounds whose lines of metrics will not change any more.
     pub(crate) told: AtomicU64,
 }
@@ -299,7 +300,7 @@ impl Shared {
             waiting: 0.into(),
             parked: Mutex::default(),
             privacy,
-            circle: Mutex::default(),
+            circle: NewestCircle::default(),
             // The newest line may still wait for its evaluation.
             told: record.round.saturating_sub(1).into(),
         })
@@ -310,9 +311,20 @@ impl Shared {
         self.spec.asynchronous.is_some()
     }
 
+    /// Whether it is known what the run trains.
+    pub(crate) fn has_model(&self) -> bool {
+        self.spec.external().is_none_or(|model| !model.tensors.is_empty())
+    }
+
     /// Four-byte words of an upload on its way.
     pub(crate) fn words(&self) -> usize {
         self.wire.iter().map(|(_, words)| words).sum()
+    }
+
+    /// Names and lengths of the sums of a round, in order.
+    pub(crate) fn sums(&self) -> Vec<(&'static str, usize)> {
+        let length = |fold: &Fold| self.upload.iter().find(|(name, _)| *name == fold.from);
+        self.folds.iter().map(|fold| (fold.into, length(fold).map_or(0, |(_, length)| *length))).collect()
     }
 
     /// A place to receive a payload into: the parked part of a broken transfer, or an empty one once a

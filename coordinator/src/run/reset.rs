@@ -5,10 +5,10 @@
 //! `c` stays the mean of all `c_i`, as it does in a new run. That is done while nobody trains, so that no update counts
 //! that was made with a void state.
 
-use super::{Shared, actor::Actor, resume::ResumeError};
+use super::{Shared, resume::ResumeError};
 use crate::{
-    machine::{Command, Event, Machine, Member, Phase},
-    store::{RunRecord, Store, Stored},
+    machine::{Machine, Member, Phase},
+    store::{RunRecord, Store},
 };
 use algorithms::Vectors;
 use proto::event::RunEvent;
@@ -30,23 +30,54 @@ impl DueReset {
     pub(super) fn holds_run(&self) -> bool {
         self.resumes
     }
-}
 
-impl Shared {
-    /// Refuses to reset client states where there are none, or where a promise depends on who was counted when.
-    pub(crate) fn check_reset(&self) -> Result<(), ResumeError> {
-        if !self.spec.has_client_state(self.algorithm.as_ref()) {
-            return Err(ResumeError::NoStates);
+    /// Notes that the run is paused for the reset.
+    pub(super) fn hold_run(&mut self) {
+        self.resumes = true;
+    }
+
+    /// Ends the hold on the run; tells whether there was one.
+    pub(super) fn release_run(&mut self) -> bool {
+        std::mem::take(&mut self.resumes)
+    }
+
+    /// Whether a reset was asked for and is not done.
+    pub(super) fn is_due(&self) -> bool {
+        self.reason.is_some()
+    }
+
+    /// Asks for a reset as soon as nobody trains. `is_restored`: a worker knows more rounds than there are, of which one
+    /// reset is enough.
+    pub(super) fn want(&mut self, run: &Shared, reason: String, is_restored: bool) {
+        if check_reset(run).is_ok() && !(is_restored && self.is_done) {
+            self.reason = Some(reason);
         }
-        if self.spec.privacy.is_some() { Err(ResumeError::PrivateStates) } else { Ok(()) }
+    }
+
+    /// The record after the reset that is due, if one is, and the event that tells of it.
+    pub(super) async fn apply(
+        &mut self,
+        store: &Arc<Store>,
+        record: RunRecord,
+    ) -> Result<(RunRecord, Option<RunEvent>), ResumeError> {
+        let Some(reason) = self.reason.take() else { return Ok((record, None)) };
+        let record = with_empty_states(store, &record).await?;
+        self.is_done = true;
+        let event = RunEvent::StatesReset { round: record.round, reason };
+        Ok((record, Some(event)))
     }
 }
 
+/// Refuses to reset client states where there are none, or where a promise depends on who was counted when.
+pub(crate) fn check_reset(run: &Shared) -> Result<(), ResumeError> {
+    if !run.spec.has_client_state(run.algorithm.as_ref()) {
+        return Err(ResumeError::NoStates);
+    }
+    if run.spec.privacy.is_some() { Err(ResumeError::PrivateStates) } else { Ok(()) }
+}
+
 /// The record with which every worker begins with an empty client state.
-pub(super) async fn with_empty_states(
-    store: &Arc<Store>,
-    record: &RunRecord,
-) -> Result<RunRecord, ResumeError> {
+async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<RunRecord, ResumeError> {
     let (store, mut record) = (Arc::clone(store), record.clone());
     let reset = move || -> Result<RunRecord, String> {
         let algorithm = record.laid_out().map_err(|error| error.to_string())?;
@@ -67,7 +98,7 @@ pub(super) async fn with_empty_states(
 }
 
 /// Whether no worker makes an update.
-fn is_quiet(machine: &Machine) -> bool {
+pub(super) fn is_quiet(machine: &Machine) -> bool {
     if machine.rules().secure && machine.opening().is_some() {
         // Workers mask one update for a round, and would not make another one.
         return false;
@@ -81,75 +112,10 @@ fn is_quiet(machine: &Machine) -> bool {
     }
 }
 
-impl Actor {
-    /// Asks for a reset as soon as nobody trains. `is_restored`: a worker knows more rounds than there are, of which one
-    /// reset is enough.
-    pub(super) fn want_reset(&mut self, reason: String, is_restored: bool) {
-        if self.shared.check_reset().is_ok() && !(is_restored && self.reset.is_done) {
-            self.reset.reason = Some(reason);
-        }
-    }
-
-    /// Holds the run if a reset is due, and gives up an open round; one that is being committed is finished.
-    pub(super) async fn pause_for_reset(&mut self) {
-        if self.reset.reason.is_some() && !self.machine.is_paused() {
-            self.reset.resumes = true;
-            self.handle(Event::Command(Command::Pause)).await;
-        }
-    }
-
-    /// Lets an operator's pause last that finds the run held for a reset.
-    pub(super) async fn keep_pause(&mut self, command: Command) {
-        if command == Command::Pause && std::mem::take(&mut self.reset.resumes) {
-            self.persist().await;
-        }
-    }
-
-    /// Resets client states if that is due and nobody trains.
-    pub(super) async fn reset_if_due(&mut self) {
-        if self.reset.reason.is_none() || !is_quiet(&self.machine) {
-            return;
-        }
-        if *self.machine.phase() == Phase::Training {
-            // Relays would keep an order for the same round and model from workers whose updates they have.
-            self.pause_for_reset().await;
-        }
-        // Rounds may have been judged since it was written.
-        self.record.follow(&self.machine, false);
-        let record = match self.take_reset(self.record.clone()).await {
-            Ok(record) => record,
-            Err(error) => {
-                return self.handle(Event::Failed { reason: format!("it {error}") }).await;
-            }
-        };
-        let resumes = std::mem::take(&mut self.reset.resumes);
-        let is_paused = self.machine.is_paused() && !resumes;
-        let state = if is_paused { Stored::Paused {} } else { Stored::Active {} };
-        if resumes {
-            self.publish(RunEvent::Resumed { round: self.record.round });
-        }
-        self.release();
-        if let Err(error) = self.reload(RunRecord { state, ..record }) {
-            return self.handle(Event::Failed { reason: error.to_string() }).await;
-        }
-        self.persist().await;
-        self.start().await;
-    }
-
-    /// The record after the reset that is due, if one is.
-    pub(super) async fn take_reset(&mut self, record: RunRecord) -> Result<RunRecord, ResumeError> {
-        let Some(reason) = self.reset.reason.take() else { return Ok(record) };
-        let record = with_empty_states(&self.parts.store, &record).await?;
-        self.reset.is_done = true;
-        self.publish(RunEvent::StatesReset { round: record.round, reason });
-        Ok(record)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::{Opening, Restored, Rules};
+    use crate::machine::{Event, Opening, Restored, Rules};
     use proto::spec::RunSpec;
 
     #[test]

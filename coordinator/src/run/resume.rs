@@ -1,6 +1,6 @@
 //! Runs that go on after their end, on an operator's word: the record that each goes on with, or why it cannot.
 
-use crate::store::{RunRecord, Store, Stored, is_damage};
+use crate::store::{RunRecord, Store, Stored, is_damage, verify_vectors};
 use std::sync::Arc;
 
 /// Why a run does not go on, to be read after its name.
@@ -68,7 +68,7 @@ pub(super) async fn revived(
     // Where a lost file was found at the start, nobody has done that.
     record.end_secure_run();
     let (store, checked) = (Arc::clone(store), record.clone());
-    let whole = tokio::task::spawn_blocking(move || store.verify(&checked)).await;
+    let whole = tokio::task::spawn_blocking(move || verify_vectors(store.blobs(), &checked)).await;
     let damaged = |error: &dyn std::fmt::Display| ResumeError::Damaged(error.to_string());
     whole.map_err(|error| damaged(&error))?.map_err(|error| damaged(&error))?;
     Ok(record)

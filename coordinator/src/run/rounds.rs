@@ -1,29 +1,35 @@
-//! The closing of rounds: commits on a blocking thread, metrics that wait for evaluations beside the next round, the
-//! record on disk, and the end of the run.
+//! The rounds of a run's task: updates that come in, commits on a blocking thread, metrics that wait for evaluations
+//! beside the next round, the record on disk, client states that begin anew, and the end of the run.
 
 use super::{
     Delivery, Successor,
-    actor::{Actor, RunContext},
+    actor::{Actor, RunContext, decision_in},
     commit::{Done, Job, RETRY_FIRST, RETRY_MAX, Refused},
     ending::Ending,
-    flow::{Batch, asynchrony},
+    flow::{Batch, asynchrony, put_update},
+    masked::MaskedUpdate,
     private::{Noise, forget_secrets},
     recovery::{self, Announced},
-    uploads::Uploads,
+    reset::is_quiet,
+    resume::ResumeError,
+    secure::SealedSet,
+    sums::Sum,
+    uploads::{Update, Uploads},
 };
 use crate::{
     Clock,
     access::{audit, audit::Note},
     closing::{Effort, round_metrics},
     health::Part,
-    machine::{Action, Decision, End, Event},
+    machine::{Action, Command, Decision, End, Event, Kept, MASKED, Phase, Refusal},
     store::{Replaced, RunRecord, Stored, StoredEvent},
     view,
 };
 use algorithms::{RoundFacts, evaluation::is_due};
 use proto::{
+    digest::Digest,
     event::{Metrics, RunEvent},
-    v1::{self, coordinator_message::Body},
+    v1::{self, RejectReason, coordinator_message::Body},
 };
 use std::{
     collections::BTreeSet,
@@ -47,14 +53,114 @@ struct HeldUpload {
     reply: oneshot::Sender<Decision>,
 }
 
-impl CommitLock {
-    /// Holds an update back until the commit has ended.
-    pub(super) fn hold(&mut self, upload: Delivery, reply: oneshot::Sender<Decision>) {
-        self.held.push(HeldUpload { upload, reply });
-    }
-}
-
 impl Actor {
+    pub(super) async fn deliver(&mut self, mut upload: Delivery, reply: oneshot::Sender<Decision>) {
+        if self.shared.is_asynchronous() {
+            return self.deliver_to_buffer(upload, reply).await;
+        }
+        let loss = upload.facts.train_loss;
+        self.shared.privacy.redact_facts(&mut upload);
+        let Delivery { worker, round, facts, fold_facts, payload } = upload;
+        // Asked before folding: the verdict below is final, so the fold comes first.
+        let mut event = Event::Update { worker: worker.clone(), round, facts };
+        if self.machine.offer(&worker, round) == Decision::Accept {
+            let draws = self.machine.draws(&worker);
+            let update = Update { worker: worker.clone(), payload, facts: fold_facts, draws, loss };
+            let state = self.record.privacy.as_ref();
+            match self.uploads.add(update, &self.shared, &self.parts, state).await {
+                Ok(None) => {}
+                Ok(Some(Refusal { reason, detail })) => {
+                    event = Event::Rejected { worker, round, reason, detail };
+                }
+                Err(reason) => return self.handle(Event::Failed { reason }).await,
+            }
+        } else {
+            payload.give_to(&self.shared.buffers);
+        }
+        self.answer(event, reply).await;
+    }
+
+    /// Makes an update of a run without rounds durable, and tells the machine.
+    async fn deliver_to_buffer(&mut self, upload: Delivery, reply: oneshot::Sender<Decision>) {
+        if self.machine.holds_back() {
+            return self.commit_lock.held.push(HeldUpload { upload, reply });
+        }
+        let Delivery { worker, round, facts, fold_facts, payload } = upload;
+        let digest = if self.machine.offer(&worker, round) == Decision::Accept {
+            match put_update(&self.shared, &self.parts, payload).await {
+                Ok(Some(digest)) => digest,
+                // The coordinator stops, and the worker offers the update to the next one.
+                Ok(None) => return,
+                Err(reason) => return self.handle(Event::Failed { reason }).await,
+            }
+        } else {
+            payload.give_to(&self.shared.buffers);
+            Digest([0; 32])
+        };
+        let kept = Kept { digest, steps: fold_facts.steps, lr: fold_facts.lr };
+        let actions = self.decide(Event::Stored { worker, round, facts, kept });
+        let decision = decision_in(&actions);
+        self.act(actions).await;
+        // Said when it is durable.
+        let _ = reply.send(decision);
+    }
+
+    /// Adds a sum to those of the round, if every update in it is wanted.
+    pub(super) async fn deliver_sum(&mut self, sum: Sum, reply: oneshot::Sender<Decision>) {
+        let Sum { round, updates, facts, elements } = sum;
+        let decision = self.machine.offer_sum(updates.iter().map(|update| update.worker.as_str()), round);
+        if decision == Decision::Accept
+            && let Err(reason) = self.uploads.merge(elements, facts, &self.shared).await
+        {
+            return self.handle(Event::Failed { reason }).await;
+        }
+        self.answer(Event::Summed { round, updates }, reply).await;
+    }
+
+    /// Adds a masked update to the round's sum, if it is wanted.
+    pub(super) async fn deliver_masked(&mut self, update: MaskedUpdate, reply: oneshot::Sender<Decision>) {
+        let (worker, round) = (update.worker.clone(), update.round);
+        let mut event = Event::Update { worker: worker.clone(), round, facts: MASKED };
+        if self.machine.offer(&worker, round) == Decision::Accept {
+            // The circle by whose lengths the update was received.
+            let Some(circle) = self.shared.circle.of(round) else { return };
+            match self.uploads.add_masked(update, circle).await {
+                Ok(None) => {}
+                Ok(Some(detail)) => {
+                    self.display.note_unfit(&worker, Some(detail.clone()));
+                    event = Event::Rejected { worker, round, reason: RejectReason::Masks, detail };
+                }
+                Err(reason) => return self.handle(Event::Failed { reason }).await,
+            }
+        }
+        self.answer(event, reply).await;
+    }
+
+    /// Gives the machine's verdict on an update, before anything else follows from it.
+    async fn answer(&mut self, event: Event, reply: oneshot::Sender<Decision>) {
+        let actions = self.decide(event);
+        let _ = reply.send(decision_in(&actions));
+        self.act(actions).await;
+    }
+
+    /// Makes the set of a secure round's updates durable; gives what follows.
+    pub(super) async fn seal(&mut self, round: u64) -> Vec<Action> {
+        let SealedSet { state, closing, counted } = match self.secure_round().seal(round).await {
+            Ok(Some(set)) => set,
+            // The coordinator stops, and the next one collects the updates again.
+            Ok(None) => return Vec::new(),
+            Err(event) => return self.decide(event),
+        };
+        self.record.secure.get_or_insert_default().closing = Some(state);
+        self.persist().await;
+        if self.parts.stop.is_cancelled() {
+            // Perhaps it is not durable.
+            return Vec::new();
+        }
+        self.machine.lend_closing(closing, &counted);
+        self.decide(Event::Sealed { round })
+    }
+
     /// Starts the blocking part of a commit.
     pub(super) fn commit(&mut self, action: Action) {
         let Action::Commit { round, counted, population, population_before, rejected, opened_at } = action
@@ -380,6 +486,61 @@ impl Actor {
             let body = Body::Abandon(v1::Abandon { run: run.clone(), round, reason: reason.into() });
             self.send(worker, body);
         }
+    }
+
+    /// Holds the run if a reset is due, and gives up an open round; one that is being committed is finished.
+    async fn pause_for_reset(&mut self) {
+        if self.reset.is_due() && !self.machine.is_paused() {
+            self.reset.hold_run();
+            self.handle(Event::Command(Command::Pause)).await;
+        }
+    }
+
+    /// Lets an operator's pause last that finds the run held for a reset.
+    pub(super) async fn keep_pause(&mut self, command: Command) {
+        if command == Command::Pause && self.reset.release_run() {
+            self.persist().await;
+        }
+    }
+
+    /// Resets client states if that is due and nobody trains.
+    pub(super) async fn reset_if_due(&mut self) {
+        if !self.reset.is_due() || !is_quiet(&self.machine) {
+            return;
+        }
+        if *self.machine.phase() == Phase::Training {
+            // Relays would keep an order for the same round and model from workers whose updates they have.
+            self.pause_for_reset().await;
+        }
+        // Rounds may have been judged since it was written.
+        self.record.follow(&self.machine, false);
+        let record = match self.take_reset(self.record.clone()).await {
+            Ok(record) => record,
+            Err(error) => {
+                return self.handle(Event::Failed { reason: format!("it {error}") }).await;
+            }
+        };
+        let resumes = self.reset.release_run();
+        let is_paused = self.machine.is_paused() && !resumes;
+        let state = if is_paused { Stored::Paused {} } else { Stored::Active {} };
+        if resumes {
+            self.publish(RunEvent::Resumed { round: self.record.round });
+        }
+        self.release();
+        if let Err(error) = self.reload(RunRecord { state, ..record }) {
+            return self.handle(Event::Failed { reason: error.to_string() }).await;
+        }
+        self.persist().await;
+        self.start().await;
+    }
+
+    /// The record after the reset that is due, if one is.
+    pub(super) async fn take_reset(&mut self, record: RunRecord) -> Result<RunRecord, ResumeError> {
+        let (record, event) = self.reset.apply(&self.parts.store, record).await?;
+        if let Some(event) = event {
+            self.publish(event);
+        }
+        Ok(record)
     }
 }
 

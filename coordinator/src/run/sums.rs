@@ -1,29 +1,17 @@
-//! Updates that come added up, from a relay: which runs allow it, and what becomes of a sum.
+//! Updates that come added up, from a relay: which runs allow it, and the run as a relay sees it.
 //!
 //! A relay folds the updates of its region as the coordinator would, into integers, and integers add up: the mean has
 //! the same bits as if each update had come by itself.
 
-use super::{
-    Command, RunHandle, Shared,
-    actor::{Actor, decision_in},
-    private::PrivacyRules,
-};
-use crate::{
-    Config,
-    machine::{Counted, Decision, Event},
-    store::RunRecord,
-};
-use algorithms::{
-    MODEL,
-    cohort::draw::Sampler,
-    fold::{Fold, UploadFacts, accumulators_of},
-};
+use super::{Command, RunHandle, Shared, private::PrivacyRules};
+use crate::{Config, machine::Counted, store::RunRecord};
+use algorithms::{MODEL, cohort::draw::Sampler, fold::UploadFacts};
 use proto::{
     spec::{RunSpec, SpecError},
     v1::{Assignment, RunSummary},
 };
 use std::sync::Arc;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
 /// Words of four bytes in an element of a sum.
 pub(crate) const WORDS: usize = 2;
@@ -53,14 +41,6 @@ pub(crate) fn adds_up(spec: &RunSpec) -> bool {
     !is_single
 }
 
-impl Shared {
-    /// Names and lengths of the sums of a round, in order.
-    pub(crate) fn sums(&self) -> Vec<(&'static str, usize)> {
-        let length = |fold: &Fold| self.upload.iter().find(|(name, _)| *name == fold.from);
-        self.folds.iter().map(|fold| (fold.into, length(fold).map_or(0, |(_, length)| *length))).collect()
-    }
-}
-
 impl RunHandle {
     /// A run of the coordinator above, as an assignment describes it, whose updates a relay takes in; and the commands
     /// that the services send it.
@@ -82,40 +62,5 @@ impl RunHandle {
         let (commands, received) = mpsc::channel(super::QUEUE);
         let (summary, log) = (watch::channel(RunSummary::default()).1, watch::channel((0, false)).1);
         Ok((Self { shared, number: 0, commands, summary, log }, received))
-    }
-}
-
-impl Actor {
-    /// Adds a sum to those of the round, if every update in it is wanted.
-    pub(super) async fn deliver_sum(&mut self, sum: Sum, reply: oneshot::Sender<Decision>) {
-        let Sum { round, updates, facts, elements } = sum;
-        if self.machine.offer_sum(updates.iter().map(|update| update.worker.as_str()), round)
-            == Decision::Accept
-        {
-            let (mut accumulators, shared) =
-                (std::mem::take(&mut self.uploads.accumulators), Arc::clone(&self.shared));
-            let merged = tokio::task::spawn_blocking(move || {
-                if accumulators.is_empty() {
-                    accumulators = accumulators_of(shared.folds.clone(), &shared.upload);
-                }
-                let mut rest = elements.as_slice();
-                for accumulator in &mut accumulators {
-                    let (own, after) = rest.split_at(accumulator.length());
-                    accumulator.merge(own, &facts);
-                    rest = after;
-                }
-                accumulators
-            });
-            match merged.await {
-                Ok(accumulators) => self.uploads.accumulators = accumulators,
-                Err(error) => {
-                    let reason = format!("adding a sum failed: {error}");
-                    return self.handle(Event::Failed { reason }).await;
-                }
-            }
-        }
-        let actions = self.decide(Event::Summed { round, updates });
-        let _ = reply.send(decision_in(&actions));
-        self.act(actions).await;
     }
 }

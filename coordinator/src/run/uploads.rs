@@ -1,7 +1,12 @@
 //! Updates of the open round, taken in as they come: folded into means, kept in a file where the combiner must see
 //! all of them at once, or added to the sum of a private run.
 
-use super::{RunContext, Shared, combine::FOLDER, masked::MaskedUploads, payload::Payload};
+use super::{
+    RunContext, Shared,
+    combine::FOLDER,
+    masked::{MaskedUpdate, MaskedUploads},
+    payload::Payload,
+};
 use crate::{
     health::Part,
     machine::Refusal,
@@ -101,6 +106,52 @@ impl Uploads {
             self.fold(update, shared).await?;
         }
         Ok(None)
+    }
+
+    /// Adds the sum of a relay to the means. `facts` has the scalars of each update in it.
+    ///
+    /// # Errors
+    /// If the round cannot go on.
+    pub(super) async fn merge(
+        &mut self,
+        elements: Vec<i64>,
+        facts: Vec<UploadFacts>,
+        shared: &Arc<Shared>,
+    ) -> Result<(), String> {
+        let (mut accumulators, shared) = (std::mem::take(&mut self.accumulators), Arc::clone(shared));
+        let merged = tokio::task::spawn_blocking(move || {
+            if accumulators.is_empty() {
+                accumulators = accumulators_of(shared.folds.clone(), &shared.upload);
+            }
+            let mut rest = elements.as_slice();
+            for accumulator in &mut accumulators {
+                let (own, after) = rest.split_at(accumulator.length());
+                accumulator.merge(own, &facts);
+                rest = after;
+            }
+            accumulators
+        });
+        self.accumulators = merged.await.map_err(|error| format!("adding a sum failed: {error}"))?;
+        Ok(())
+    }
+
+    /// Adds a masked update to the sum of its circle, or gives the reason why it does not fit.
+    ///
+    /// # Errors
+    /// If the round cannot go on.
+    pub(super) async fn add_masked(
+        &mut self,
+        update: MaskedUpdate,
+        circle: Arc<Circle>,
+    ) -> Result<Option<String>, String> {
+        let mut masked = std::mem::take(&mut self.masked);
+        let added = tokio::task::spawn_blocking(move || {
+            let added = masked.add(&circle, &update);
+            (masked, added)
+        });
+        let (masked, added) = added.await.map_err(|error| format!("adding an update failed: {error}"))?;
+        self.masked = masked;
+        Ok(added.err())
     }
 
     /// Writes an update to the round's file. A disk that fails is tried again until it is mended.

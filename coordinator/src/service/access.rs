@@ -20,32 +20,32 @@ impl AccessService for Service {
         if self.parts.stop.is_cancelled() {
             return Err(draining());
         }
-        self.decide(request, Access::enrol).await
+        decide(&self.parts.access, request, Access::enrol).await
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::Certificate>, Status> {
-        self.decide(request, Access::renew).await
+        decide(&self.parts.access, request, Access::renew).await
     }
 
     async fn create_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::JoinToken>, Status> {
-        self.decide(request, Access::create_token).await
+        decide(&self.parts.access, request, Access::create_token).await
     }
 
     async fn list_identities(
         &self,
         request: Request<v1::ListIdentitiesRequest>,
     ) -> Result<Response<v1::IdentityList>, Status> {
-        self.decide(request, |access, _, _| access.identities()).await
+        decide(&self.parts.access, request, |access, _, _| access.identities()).await
     }
 
     async fn revoke_identity(
         &self,
         request: Request<v1::RevokeIdentityRequest>,
     ) -> Result<Response<v1::IdentitySummary>, Status> {
-        self.decide(request, Access::revoke).await
+        decide(&self.parts.access, request, Access::revoke).await
     }
 
     async fn read_audit(
@@ -57,7 +57,7 @@ impl AccessService for Service {
         let (sender, entries) = mpsc::channel(PAGE);
         tokio::task::spawn_blocking(move || {
             loop {
-                let page = match store.audit(from, PAGE) {
+                let page = match store.access().audit(from, PAGE) {
                     Ok(page) => page,
                     Err(error) => return drop(sender.blocking_send(Err(error.into()))),
                 };
@@ -78,19 +78,17 @@ impl AccessService for Service {
     }
 }
 
-impl Service {
-    /// Decides on a blocking thread: every decision is made durable.
-    async fn decide<Q: Send + 'static, A: Send + 'static>(
-        &self,
-        request: Request<Q>,
-        decide: impl FnOnce(&Access, &crate::transport::Peer, &Q) -> Result<A, Status> + Send + 'static,
-    ) -> Result<Response<A>, Status> {
-        let peer = peer_of(&request)?;
-        let access = Arc::clone(&self.parts.access);
-        let request = request.into_inner();
-        tokio::task::spawn_blocking(move || decide(&access, &peer, &request))
-            .await
-            .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-            .map(Response::new)
-    }
+/// Decides on a blocking thread: every decision is made durable.
+async fn decide<Q: Send + 'static, A: Send + 'static>(
+    access: &Arc<Access>,
+    request: Request<Q>,
+    decide: impl FnOnce(&Access, &crate::transport::Peer, &Q) -> Result<A, Status> + Send + 'static,
+) -> Result<Response<A>, Status> {
+    let peer = peer_of(&request)?;
+    let access = Arc::clone(access);
+    let request = request.into_inner();
+    tokio::task::spawn_blocking(move || decide(&access, &peer, &request))
+        .await
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .map(Response::new)
 }

@@ -1,10 +1,10 @@
 //! A copy of everything that a working coordinator keeps, for an operator: first the vectors that the copy lacks, then
 //! the database that names them.
 
-use super::Service;
 use crate::{
     Clock,
     access::{audit::Action, noted},
+    run::RunContext,
     store::{COPIES, DATABASE, Snapshot, Store, StoreError},
     transport::Peer,
 };
@@ -25,32 +25,28 @@ use tonic::Status;
 
 /// Parts that wait for the line.
 const QUEUE: usize = 4;
-impl Service {
-    /// Sends a copy of the data directory.
-    pub(super) fn back_up(
-        &self,
-        peer: &Peer,
-        request: &v1::BackupRequest,
-    ) -> Result<ReceiverStream<Result<BackupPart, Status>>, Status> {
-        let known = request
-            .vectors
-            .iter()
-            .map(|digest| Digest::from_bytes(digest))
-            .collect::<Result<BTreeSet<_>, _>>();
-        let known = known.map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
-        self.parts.access.note(noted(peer, Action::BackedUp, ""));
-        let (sender, parts) = mpsc::channel(QUEUE);
-        let (fleet, store) = (Arc::clone(self.fleet()), Arc::clone(&self.parts.store));
-        let now_ms = Clock::unix_ms();
-        tokio::task::spawn_blocking(move || {
-            let sent = fleet.with_snapshot(|snapshot| send(&store, snapshot, &known, now_ms, &sender));
-            if let Err(BackupError::Failed(error)) = sent.unwrap_or_else(|error| Err(error.into())) {
-                tracing::error!(error, "a backup failed");
-                let _ = sender.blocking_send(Err(ErrorCode::Store.status(error)));
-            }
-        });
-        Ok(ReceiverStream::new(parts))
-    }
+
+/// Sends a copy of the data directory.
+pub(super) fn back_up(
+    parts: &RunContext,
+    peer: &Peer,
+    request: &v1::BackupRequest,
+) -> Result<ReceiverStream<Result<BackupPart, Status>>, Status> {
+    let known =
+        request.vectors.iter().map(|digest| Digest::from_bytes(digest)).collect::<Result<BTreeSet<_>, _>>();
+    let known = known.map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
+    parts.access.note(noted(peer, Action::BackedUp, ""));
+    let (sender, queue) = mpsc::channel(QUEUE);
+    let (fleet, store) = (Arc::clone(&parts.fleet), Arc::clone(&parts.store));
+    let now_ms = Clock::unix_ms();
+    tokio::task::spawn_blocking(move || {
+        let sent = fleet.with_snapshot(|snapshot| send(&store, snapshot, &known, now_ms, &sender));
+        if let Err(BackupError::Failed(error)) = sent.unwrap_or_else(|error| Err(error.into())) {
+            tracing::error!(error, "a backup failed");
+            let _ = sender.blocking_send(Err(ErrorCode::Store.status(error)));
+        }
+    });
+    Ok(ReceiverStream::new(queue))
 }
 
 /// Why a backup did not reach its end.

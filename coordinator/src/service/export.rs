@@ -1,12 +1,13 @@
 //! Giving a run's model away: its newest weights, or an average of them, and what else belongs into its file.
 
 use super::{
-    Service,
     best::after_best,
     download::{self, Sending},
+    find_run,
 };
 use crate::{
     access::{audit::Action, noted},
+    run::RunContext,
     store::RunRecord,
     transport::Peer,
 };
@@ -20,41 +21,38 @@ use proto::{
 use std::sync::Arc;
 use tonic::Status;
 
-impl Service {
-    /// The header and the chunks that an operator asks for.
-    pub(super) async fn export(
-        &self,
-        peer: &Peer,
-        request: v1::ExportRequest,
-    ) -> Result<impl Stream<Item = Result<ExportMessage, Status>> + Send + 'static, Status> {
-        let run = self.run(&request.run)?;
-        self.parts.access.note(noted(peer, Action::Exported, run.shared.id.as_str()));
-        let store = Arc::clone(&self.parts.store);
-        let id = run.shared.id.clone();
-        let record = tokio::task::spawn_blocking(move || {
-            store.runs().map(|runs| runs.into_iter().find(|record| record.id == id))
-        })
-        .await
+/// The header and the chunks that an operator asks for.
+pub(super) async fn export(
+    parts: &RunContext,
+    peer: &Peer,
+    request: v1::ExportRequest,
+) -> Result<impl Stream<Item = Result<ExportMessage, Status>> + Send + 'static, Status> {
+    let run = find_run(&parts.fleet, &request.run)?;
+    parts.access.note(noted(peer, Action::Exported, run.shared.id.as_str()));
+    let store = Arc::clone(&parts.store);
+    let id = run.shared.id.clone();
+    let record = tokio::task::spawn_blocking(move || {
+        store.runs().map(|runs| runs.into_iter().find(|record| record.id == id))
+    })
+    .await
+    .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+    .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+    .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
+    let best = request.best.then(|| after_best(&run, &record)).transpose()?;
+    let (record, best) = best.map_or((record, None), |(record, best)| (record, Some(best)));
+    let sent = exported(&record, &request)?;
+    let digest = Digest::from_bytes(&sent.digest).expect("it was made of one");
+    let reader = parts
+        .store
+        .blobs()
+        .reader(digest)
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-        .ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
-        let best = request.best.then(|| after_best(&run, &record)).transpose()?;
-        let (record, best) = best.map_or((record, None), |(record, best)| (record, Some(best)));
-        let sent = exported(&record, &request)?;
-        let digest = Digest::from_bytes(&sent.digest).expect("it was made of one");
-        let reader = self
-            .parts
-            .store
-            .blobs()
-            .reader(digest)
-            .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-            .ok_or_else(newer)?;
-        let offset = if request.digest == sent.digest { request.offset } else { 0 };
-        let header = ExportHeader { best, ..export_header(&record, sent, request.average) };
-        let header = stream::iter([Ok(Body::Header(header))]);
-        let chunks = download::chunks(digest, Sending::new(reader, offset, None)).map_ok(Body::Chunk);
-        Ok(header.chain(chunks).map_ok(|body| ExportMessage { body: Some(body) }))
-    }
+        .ok_or_else(newer)?;
+    let offset = if request.digest == sent.digest { request.offset } else { 0 };
+    let header = ExportHeader { best, ..export_header(&record, sent, request.average) };
+    let header = stream::iter([Ok(Body::Header(header))]);
+    let chunks = download::chunks(digest, Sending::new(reader, offset, None)).map_ok(Body::Chunk);
+    Ok(header.chain(chunks).map_ok(|body| ExportMessage { body: Some(body) }))
 }
 
 fn newer() -> Status {

@@ -1,8 +1,13 @@
 //! The first weights of a run: those that an operator gives, the model of another run, or what the coordinator's
 //! engine makes of the seed.
 
-use super::Service;
-use crate::{HostError, store::RunRecord};
+use super::{Service, find_run};
+use crate::{
+    HostError,
+    fleet::Fleet,
+    run::RunContext,
+    store::{RunRecord, newest_model},
+};
 use proto::{
     digest::Digest,
     model::{FirstModel, ModelParts, Tensors},
@@ -37,78 +42,79 @@ impl First {
     }
 }
 
-impl Service {
-    /// The model that a run begins with; `None` if it is to be asked of a worker.
-    pub(super) fn first_model(&self, spec: &RunSpec, first: First) -> Result<Option<FirstModel>, Status> {
-        let given = match first {
-            First::Own => None,
-            First::Offered(digest) => {
-                let gone = "the weights that were offered are gone; offer them again";
-                Some(self.arrivals.take(digest).ok_or_else(|| ErrorCode::NotFound.status(gone))?)
-            }
-            First::Run(run) => Some(self.model_of_run(spec, &run)?),
-            First::Kept(record) => {
-                let model = self.parts.store.newest_model(&record);
-                model.map_err(|error| ErrorCode::Store.status(error.to_string()))?
-            }
-        };
-        if let ModelSpec::External(model) = &spec.model {
-            let refused = spec.privacy.is_some() && given.is_none();
-            return if refused { Err(unpaid(&model.name)) } else { Ok(given) };
+/// The model that a run begins with; `None` if it is to be asked of a worker.
+pub(super) fn first_model(
+    service: &Service,
+    spec: &RunSpec,
+    first: First,
+) -> Result<Option<FirstModel>, Status> {
+    let given = match first {
+        First::Own => None,
+        First::Offered(digest) => {
+            let gone = "the weights that were offered are gone; offer them again";
+            Some(service.arrivals.take(digest).ok_or_else(|| ErrorCode::NotFound.status(gone))?)
         }
-        let own = match self.parts.host.open(spec) {
-            Ok(own) => own,
-            Err(error) if given.is_none() && spec.asks_for_schema() => {
-                return self.left_to_workers(&spec.data.name, &error).map(|()| None);
-            }
-            Err(error) => return Err(ErrorCode::Spec.status(error.to_string())),
-        };
-        let Some(given) = given else {
-            let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
-            return Ok(Some(FirstModel { parts, weights: own.initial, ..FirstModel::default() }));
-        };
-        arrange(&given, own.tensors)
-            .map(Some)
-            .map_err(|detail| ErrorCode::Spec.status(format!("first weights: {detail}")))
+        First::Run(run) => Some(model_of_run(&service.parts, spec, &run)?),
+        First::Kept(record) => {
+            let model = newest_model(service.parts.store.blobs(), &record);
+            model.map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        }
+    };
+    if let ModelSpec::External(model) = &spec.model {
+        let refused = spec.privacy.is_some() && given.is_none();
+        return if refused { Err(unpaid(&model.name)) } else { Ok(given) };
     }
+    let own = match service.parts.host.open(spec) {
+        Ok(own) => own,
+        Err(error) if given.is_none() && spec.asks_for_schema() => {
+            return left_to_workers(service.fleet(), &spec.data.name, &error).map(|()| None);
+        }
+        Err(error) => return Err(ErrorCode::Spec.status(error.to_string())),
+    };
+    let Some(given) = given else {
+        let parts = ModelParts { tensors: own.tensors, ..ModelParts::default() };
+        return Ok(Some(FirstModel { parts, weights: own.initial, ..FirstModel::default() }));
+    };
+    arrange(&given, own.tensors)
+        .map(Some)
+        .map_err(|detail| ErrorCode::Spec.status(format!("first weights: {detail}")))
+}
 
-    /// Leaves it to workers to tell what a data set looks like: those that are connected, or those that will come if
-    /// nobody is and the data are unknown here.
-    fn left_to_workers(&self, data: &str, error: &HostError) -> Result<(), Status> {
-        let is_unknown = matches!(error, HostError::Data(_));
-        let held = self.fleet().datasets();
-        match self.fleet().describes(data) {
-            Some(true) => Ok(()),
-            None if is_unknown && self.fleet().connected().is_empty() => Ok(()),
-            None if is_unknown && !held.is_empty() => {
-                let held: Vec<&str> = held.iter().map(String::as_str).collect();
-                let near = nearest::nearest(data, held.iter().copied());
-                let meant = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
-                let held = held.join(", ");
-                Err(ErrorCode::Spec
-                    .status(format!("{error}. The workers that are connected have {held}{meant}")))
-            }
-            _ => Err(ErrorCode::Spec.status(error.to_string())),
+/// Leaves it to workers to tell what a data set looks like: those that are connected, or those that will come if
+/// nobody is and the data are unknown here.
+fn left_to_workers(fleet: &Fleet, data: &str, error: &HostError) -> Result<(), Status> {
+    let is_unknown = matches!(error, HostError::Data(_));
+    let held = fleet.datasets();
+    match fleet.describes(data) {
+        Some(true) => Ok(()),
+        None if is_unknown && fleet.connected().is_empty() => Ok(()),
+        None if is_unknown && !held.is_empty() => {
+            let held: Vec<&str> = held.iter().map(String::as_str).collect();
+            let near = nearest::nearest(data, held.iter().copied());
+            let meant = near.map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
+            let held = held.join(", ");
+            Err(ErrorCode::Spec.status(format!("{error}. The workers that are connected have {held}{meant}")))
         }
+        _ => Err(ErrorCode::Spec.status(error.to_string())),
     }
+}
 
-    fn model_of_run(&self, spec: &RunSpec, run: &str) -> Result<FirstModel, Status> {
-        let run = self.run(run)?;
-        let id = &run.shared.id;
-        if spec.privacy.is_some() && run.shared.privacy.aggregator().is_none() {
-            return Err(ErrorCode::Spec.status(format!(
-                "privacy: run `{id}` promises nothing, so that its model may tell of its data; if they are public, \
-                 export it and give the file with `--weights`"
-            )));
-        }
-        let failed = |error: crate::StoreError| ErrorCode::Store.status(error.to_string());
-        let known = |record: &RunRecord| record.id == *id;
-        let record = self.parts.store.runs().map_err(failed)?.into_iter().find(known);
-        let record =
-            record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
-        let model = self.parts.store.newest_model(&record).map_err(failed)?;
-        model.ok_or_else(|| ErrorCode::State.status(record.why_no_model()))
+fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<FirstModel, Status> {
+    let run = find_run(&parts.fleet, run)?;
+    let id = &run.shared.id;
+    if spec.privacy.is_some() && run.shared.privacy.aggregator().is_none() {
+        return Err(ErrorCode::Spec.status(format!(
+            "privacy: run `{id}` promises nothing, so that its model may tell of its data; if they are public, \
+             export it and give the file with `--weights`"
+        )));
     }
+    let failed = |error: crate::StoreError| ErrorCode::Store.status(error.to_string());
+    let known = |record: &RunRecord| record.id == *id;
+    let record = parts.store.runs().map_err(failed)?.into_iter().find(known);
+    let record =
+        record.ok_or_else(|| ErrorCode::NotFound.status(format!("run `{id}` is not in the store")))?;
+    let model = newest_model(parts.store.blobs(), &record).map_err(failed)?;
+    model.ok_or_else(|| ErrorCode::State.status(record.why_no_model()))
 }
 
 fn unpaid(model: &str) -> Status {

@@ -3,14 +3,16 @@
 use super::{
     Service,
     download::{self, Sending},
-    draining, peer_of,
+    draining,
+    lost::learn_of_lost,
+    peer_of,
 };
 use crate::{
     access::speaks_for,
     fleet::{Offers, Session},
     machine::{Answer, Event},
     relay::UpstreamSession,
-    run::Command,
+    run::{Command, RunContext},
     transport::Peer,
 };
 use futures::Stream;
@@ -32,280 +34,271 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-impl Service {
-    /// Opens a session.
-    pub(super) fn session(
-        &self,
-        request: Request<Streaming<WorkerMessage>>,
-    ) -> Result<Response<ReceiverStream<Result<CoordinatorMessage, Status>>>, Status> {
-        if self.parts.stop.is_cancelled() {
-            return Err(draining());
-        }
-        let peer = peer_of(&request)?;
-        let (outbox, messages) = mpsc::channel(limits::SESSION_QUEUE);
-        let (service, inbound) = (self.clone(), request.into_inner());
-        self.tasks.spawn(async move { service.serve_session(peer, inbound, outbox).await });
-        Ok(Response::new(ReceiverStream::new(messages)))
+/// Opens a session.
+pub(super) fn session(
+    service: &Service,
+    request: Request<Streaming<WorkerMessage>>,
+) -> Result<Response<ReceiverStream<Result<CoordinatorMessage, Status>>>, Status> {
+    if service.parts.stop.is_cancelled() {
+        return Err(draining());
     }
+    let peer = peer_of(&request)?;
+    let (outbox, messages) = mpsc::channel(limits::SESSION_QUEUE);
+    let (serving, inbound) = (service.clone(), request.into_inner());
+    service.tasks.spawn(async move { serve_session(&serving, peer, inbound, outbox).await });
+    Ok(Response::new(ReceiverStream::new(messages)))
+}
 
-    /// The chunks of a vector, from an offset on.
-    pub(super) fn fetch(
-        &self,
-        request: &v1::FetchRequest,
-    ) -> Result<impl Stream<Item = Result<Chunk, Status>> + Send + 'static, Status> {
-        let digest = Digest::from_bytes(&request.digest)
-            .map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
-        let reader = self
-            .parts
-            .store
-            .blobs()
-            .reader(digest)
-            .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-            .ok_or_else(|| {
-                ErrorCode::NotFound.status(format!("no vector {digest}; a newer round may be open"))
-            })?;
-        let left = reader.length().saturating_sub(request.offset);
-        let run = self.fleet().run(&request.run).map(|run| run.shared);
-        if let Some(run) = &run {
-            run.bytes_down.fetch_add(left, Ordering::Relaxed);
-        }
-        Ok(download::chunks(digest, Sending::new(reader, request.offset, run)))
+/// The chunks of a vector, from an offset on.
+pub(super) fn fetch(
+    parts: &RunContext,
+    request: &v1::FetchRequest,
+) -> Result<impl Stream<Item = Result<Chunk, Status>> + Send + 'static, Status> {
+    let digest = Digest::from_bytes(&request.digest)
+        .map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
+    let reader = parts
+        .store
+        .blobs()
+        .reader(digest)
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .ok_or_else(|| {
+            ErrorCode::NotFound.status(format!("no vector {digest}; a newer round may be open"))
+        })?;
+    let left = reader.length().saturating_sub(request.offset);
+    let run = parts.fleet.run(&request.run).map(|run| run.shared);
+    if let Some(run) = &run {
+        run.bytes_down.fetch_add(left, Ordering::Relaxed);
     }
+    Ok(download::chunks(digest, Sending::new(reader, request.offset, run)))
+}
 
-    async fn serve_session(
-        self,
-        peer: Peer,
-        mut inbound: Streaming<WorkerMessage>,
-        outbox: crate::fleet::Outbox,
-    ) {
-        let say = |body: Body| CoordinatorMessage { body: Some(body) };
-        let hello = match tokio::time::timeout(limits::SILENCE, inbound.message()).await {
-            Ok(Ok(Some(WorkerMessage { body: Some(Said::Hello(hello)) }))) => hello,
-            Ok(Ok(_)) => {
-                let status = ErrorCode::Malformed.status("the first message of a session must be Hello");
-                let _ = outbox.send(Err(status)).await;
-                return;
-            }
-            Ok(Err(status)) => return drop(outbox.send(Err(status)).await),
-            Err(_) => {
-                let text = format!("no Hello within {} s", limits::SILENCE.as_secs());
-                return drop(outbox.send(Err(ErrorCode::Malformed.status(text))).await);
-            }
+async fn serve_session(
+    service: &Service,
+    peer: Peer,
+    mut inbound: Streaming<WorkerMessage>,
+    outbox: crate::fleet::Outbox,
+) {
+    let say = |body: Body| CoordinatorMessage { body: Some(body) };
+    let hello = match tokio::time::timeout(limits::SILENCE, inbound.message()).await {
+        Ok(Ok(Some(WorkerMessage { body: Some(Said::Hello(hello)) }))) => hello,
+        Ok(Ok(_)) => {
+            let status = ErrorCode::Malformed.status("the first message of a session must be Hello");
+            let _ = outbox.send(Err(status)).await;
+            return;
+        }
+        Ok(Err(status)) => return drop(outbox.send(Err(status)).await),
+        Err(_) => {
+            let text = format!("no Hello within {} s", limits::SILENCE.as_secs());
+            return drop(outbox.send(Err(ErrorCode::Malformed.status(text))).await);
+        }
+    };
+    let (worker, session, joined) = match admit(service, &hello, &peer, &outbox).await {
+        Ok(greeted) => greeted,
+        Err((code, detail)) => {
+            tracing::warn!(worker = hello.worker, code = code.label(), detail, "a worker was refused");
+            let refusal = v1::Refusal { code: code.into(), detail };
+            let _ = outbox.send(Ok(say(Body::Refusal(refusal)))).await;
+            return;
+        }
+    };
+    // Runs belong to the coordinator that has them.
+    let history = joined.as_ref().map_or_else(|| service.parts.store.history(), |above| above.history);
+    let welcome = v1::Welcome {
+        protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
+        capabilities: CAPABILITIES.iter().chain(&[proto::SUMS]).map(|name| (*name).to_owned()).collect(),
+        heartbeat_ms: limits::HEARTBEAT.as_millis() as u32,
+        silence_ms: limits::SILENCE.as_millis() as u32,
+        history,
+    };
+    let _ = outbox.send(Ok(say(Body::Welcome(welcome)))).await;
+    // Ends with this session.
+    let _followed =
+        service.relay.as_ref().zip(joined).map(|(relay, above)| relay.follow(&worker, &session, above));
+    tracing::info!(worker, address = session.address, program = session.program, "connected");
+    if service.relay.is_none() {
+        tell_ended(&service.parts, &worker, &hello.heard);
+        learn_of_lost(service, &worker, hello.heard).await;
+    }
+    service.fleet().tell_runs(&worker, &session, true).await;
+    let why = listen(service, &worker, &session, &mut inbound).await;
+    if service.fleet().leave(&worker, session.number) {
+        tracing::info!(worker, why, "disconnected");
+        service.fleet().tell_runs(&worker, &session, false).await;
+    }
+}
+
+/// Greets a worker, and as a relay the coordinator above on its behalf.
+async fn admit(
+    service: &Service,
+    hello: &v1::Hello,
+    peer: &Peer,
+    outbox: &crate::fleet::Outbox,
+) -> Result<(String, Session, Option<UpstreamSession>), (ErrorCode, String)> {
+    let (worker, session) = greet(&service.parts, hello, peer, outbox)?;
+    let Some(relay) = &service.relay else { return Ok((worker, session, None)) };
+    match relay.join(hello).await {
+        Ok(joined) => Ok((worker, session, Some(joined))),
+        Err(refusal) => {
+            service.fleet().leave(&worker, session.number);
+            Err(refusal)
+        }
+    }
+}
+
+fn greet(
+    parts: &RunContext,
+    hello: &v1::Hello,
+    peer: &Peer,
+    outbox: &crate::fleet::Outbox,
+) -> Result<(String, Session), (ErrorCode, String)> {
+    if hello.protocol_version < PROTOCOL_OLDEST {
+        let detail = format!(
+            "protocol version {}, this coordinator speaks {PROTOCOL_OLDEST} to {PROTOCOL_VERSION}",
+            hello.protocol_version
+        );
+        return Err((ErrorCode::Incompatible, detail));
+    }
+    let worker: WorkerName =
+        hello.worker.parse().map_err(|e: proto::names::NameError| (ErrorCode::Name, e.to_string()))?;
+    speaks_for(peer, worker.as_str()).map_err(|why| (ErrorCode::Forbidden, why))?;
+    if hello.datasets.len() > limits::DATASETS_MAX {
+        let detail = format!("{} data sets, at most {} are kept", hello.datasets.len(), limits::DATASETS_MAX);
+        return Err((ErrorCode::Limit, detail));
+    }
+    let session = Session {
+        number: parts.fleet.next_session(),
+        outbox: outbox.clone(),
+        offers: Offers {
+            datasets: hello.datasets.clone(),
+            models: hello.models.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            capabilities: hello.capabilities.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            described: hello.described.iter().take(limits::DATASETS_MAX).cloned().collect(),
+            describable: hello.describable.iter().take(limits::DATASETS_MAX).cloned().collect(),
+        },
+        program: hello.program.chars().take(64).collect(),
+        address: peer.address.to_string(),
+        last_seen: Arc::new(parts.clock.now().into()),
+        cancel: parts.stop.child_token(),
+    };
+    parts.fleet.enter(worker.as_str(), session.clone(), parts.config.workers_max)?;
+    Ok((worker.into(), session))
+}
+
+/// Tells a worker which runs have ended while it was away, as far as it keeps keys for them.
+fn tell_ended(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
+    let history = parts.store.history();
+    let has_keys = |heard: &&HeardRun| heard.has_keys && heard.history == history;
+    for heard in heard.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
+        let known = parts.fleet.run(&heard.run).filter(|run| run.shared.id == heard.run);
+        let Some(summary) = known.map(|run| run.summary.borrow().clone()) else { continue };
+        let reason = match summary.state() {
+            RunState::Finished | RunState::Exhausted => AbandonReason::Finished,
+            RunState::Cancelled => AbandonReason::Cancelled,
+            RunState::Failed => AbandonReason::Failed,
+            _ => continue,
         };
-        let (worker, session, joined) = match self.admit(&hello, &peer, &outbox).await {
-            Ok(greeted) => greeted,
-            Err((code, detail)) => {
-                tracing::warn!(worker = hello.worker, code = code.label(), detail, "a worker was refused");
-                let refusal = v1::Refusal { code: code.into(), detail };
-                let _ = outbox.send(Ok(say(Body::Refusal(refusal)))).await;
-                return;
-            }
+        let (run, round) = (summary.id, summary.committed);
+        let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
+        parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
+    }
+}
+
+/// Takes messages until the session ends; says why.
+async fn listen(
+    service: &Service,
+    worker: &str,
+    session: &Session,
+    inbound: &mut Streaming<WorkerMessage>,
+) -> &'static str {
+    let mut heard = session.last_seen.load(Ordering::Relaxed);
+    loop {
+        let silence = Duration::from_millis(service.fleet().silence_of(session));
+        let patience =
+            limits::SILENCE.saturating_sub(silence).clamp(limits::HEARTBEAT / 4, limits::HEARTBEAT * 3 / 2);
+        let message = tokio::select! {
+            biased;
+            () = session.cancel.cancelled() => return "ended by the coordinator",
+            message = tokio::time::timeout(patience, inbound.message()) => message,
         };
-        // Runs belong to the coordinator that has them.
-        let history = joined.as_ref().map_or_else(|| self.parts.store.history(), |above| above.history);
-        let welcome = v1::Welcome {
-            protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
-            capabilities: CAPABILITIES.iter().chain(&[proto::SUMS]).map(|name| (*name).to_owned()).collect(),
-            heartbeat_ms: limits::HEARTBEAT.as_millis() as u32,
-            silence_ms: limits::SILENCE.as_millis() as u32,
-            history,
-        };
-        let _ = outbox.send(Ok(say(Body::Welcome(welcome)))).await;
-        // Ends with this session.
-        let _followed =
-            self.relay.as_ref().zip(joined).map(|(relay, above)| relay.follow(&worker, &session, above));
-        tracing::info!(worker, address = session.address, program = session.program, "connected");
-        if self.relay.is_none() {
-            self.tell_ended(&worker, &hello.heard);
-            self.learn_of_lost(&worker, hello.heard).await;
-        }
-        self.fleet().tell_runs(&worker, &session, true).await;
-        let why = self.listen(&worker, &session, &mut inbound).await;
-        if self.fleet().leave(&worker, session.number) {
-            tracing::info!(worker, why, "disconnected");
-            self.fleet().tell_runs(&worker, &session, false).await;
-        }
-    }
-
-    /// Greets a worker, and as a relay the coordinator above on its behalf.
-    async fn admit(
-        &self,
-        hello: &v1::Hello,
-        peer: &Peer,
-        outbox: &crate::fleet::Outbox,
-    ) -> Result<(String, Session, Option<UpstreamSession>), (ErrorCode, String)> {
-        let (worker, session) = self.greet(hello, peer, outbox)?;
-        let Some(relay) = &self.relay else { return Ok((worker, session, None)) };
-        match relay.join(hello).await {
-            Ok(joined) => Ok((worker, session, Some(joined))),
-            Err(refusal) => {
-                self.fleet().leave(&worker, session.number);
-                Err(refusal)
-            }
-        }
-    }
-
-    fn greet(
-        &self,
-        hello: &v1::Hello,
-        peer: &Peer,
-        outbox: &crate::fleet::Outbox,
-    ) -> Result<(String, Session), (ErrorCode, String)> {
-        if hello.protocol_version < PROTOCOL_OLDEST {
-            let detail = format!(
-                "protocol version {}, this coordinator speaks {PROTOCOL_OLDEST} to {PROTOCOL_VERSION}",
-                hello.protocol_version
-            );
-            return Err((ErrorCode::Incompatible, detail));
-        }
-        let worker: WorkerName =
-            hello.worker.parse().map_err(|e: proto::names::NameError| (ErrorCode::Name, e.to_string()))?;
-        speaks_for(peer, worker.as_str()).map_err(|why| (ErrorCode::Forbidden, why))?;
-        if hello.datasets.len() > limits::DATASETS_MAX {
-            let detail =
-                format!("{} data sets, at most {} are kept", hello.datasets.len(), limits::DATASETS_MAX);
-            return Err((ErrorCode::Limit, detail));
-        }
-        let session = Session {
-            number: self.fleet().next_session(),
-            outbox: outbox.clone(),
-            offers: Offers {
-                datasets: hello.datasets.clone(),
-                models: hello.models.iter().take(limits::DATASETS_MAX).cloned().collect(),
-                capabilities: hello.capabilities.iter().take(limits::DATASETS_MAX).cloned().collect(),
-                described: hello.described.iter().take(limits::DATASETS_MAX).cloned().collect(),
-                describable: hello.describable.iter().take(limits::DATASETS_MAX).cloned().collect(),
-            },
-            program: hello.program.chars().take(64).collect(),
-            address: peer.address.to_string(),
-            last_seen: Arc::new(self.parts.clock.now().into()),
-            cancel: self.parts.stop.child_token(),
-        };
-        self.fleet().enter(worker.as_str(), session.clone(), self.parts.config.workers_max)?;
-        Ok((worker.into(), session))
-    }
-
-    /// Tells a worker which runs have ended while it was away, as far as it keeps keys for them.
-    fn tell_ended(&self, worker: &str, heard: &[HeardRun]) {
-        let history = self.parts.store.history();
-        let has_keys = |heard: &&HeardRun| heard.has_keys && heard.history == history;
-        for heard in heard.iter().filter(has_keys).take(limits::SESSION_QUEUE / 2) {
-            let known = self.fleet().run(&heard.run).filter(|run| run.shared.id == heard.run);
-            let Some(summary) = known.map(|run| run.summary.borrow().clone()) else { continue };
-            let reason = match summary.state() {
-                RunState::Finished | RunState::Exhausted => AbandonReason::Finished,
-                RunState::Cancelled => AbandonReason::Cancelled,
-                RunState::Failed => AbandonReason::Failed,
-                _ => continue,
-            };
-            let (run, round) = (summary.id, summary.committed);
-            let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
-            self.fleet().send(worker, CoordinatorMessage { body: Some(abandon) });
-        }
-    }
-
-    /// Takes messages until the session ends; says why.
-    async fn listen(
-        &self,
-        worker: &str,
-        session: &Session,
-        inbound: &mut Streaming<WorkerMessage>,
-    ) -> &'static str {
-        let mut heard = session.last_seen.load(Ordering::Relaxed);
-        loop {
-            let silence = Duration::from_millis(self.fleet().silence_of(session));
-            let patience = limits::SILENCE
-                .saturating_sub(silence)
-                .clamp(limits::HEARTBEAT / 4, limits::HEARTBEAT * 3 / 2);
-            let message = tokio::select! {
-                biased;
-                () = session.cancel.cancelled() => return "ended by the coordinator",
-                message = tokio::time::timeout(patience, inbound.message()) => message,
-            };
-            let said = match message {
-                Err(_) if self.fleet().silence_of(session) < limits::SILENCE.as_millis() as u64 => {
-                    let seen = session.last_seen.load(Ordering::Relaxed);
-                    if std::mem::replace(&mut heard, seen) != seen {
-                        // Its heartbeats wait behind an upload, and it waits for their echo.
-                        let beat = Body::Heartbeat(v1::Heartbeat::default());
-                        let _ = session.outbox.try_send(Ok(CoordinatorMessage { body: Some(beat) }));
-                    }
-                    continue;
+        let said = match message {
+            Err(_) if service.fleet().silence_of(session) < limits::SILENCE.as_millis() as u64 => {
+                let seen = session.last_seen.load(Ordering::Relaxed);
+                if std::mem::replace(&mut heard, seen) != seen {
+                    // Its heartbeats wait behind an upload, and it waits for their echo.
+                    let beat = Body::Heartbeat(v1::Heartbeat::default());
+                    let _ = session.outbox.try_send(Ok(CoordinatorMessage { body: Some(beat) }));
                 }
-                Err(_) => return "no sign of life",
-                Ok(Err(status)) => {
-                    tracing::debug!(worker, %status, "nothing more can be read");
-                    // Whoever sent what cannot be decoded is told; a broken connection tells nobody.
-                    let _ = session.outbox.try_send(Err(status));
-                    return "the connection broke, or what it carried cannot be decoded";
-                }
-                Ok(Ok(None)) => return "the worker closed the session",
-                Ok(Ok(Some(message))) => message.body,
-            };
-            heard = self.parts.clock.now();
-            session.last_seen.store(heard, Ordering::Relaxed);
-            match said {
-                Some(Said::Heartbeat(beat)) => {
-                    let echo = CoordinatorMessage { body: Some(Body::Heartbeat(beat)) };
-                    // A full queue holds signs of life of its own.
-                    let _ = session.outbox.try_send(Ok(echo));
-                }
-                Some(said) => self.forward(worker, said).await,
-                // A newer worker may say what this version does not know.
-                None => {}
+                continue;
             }
+            Err(_) => return "no sign of life",
+            Ok(Err(status)) => {
+                tracing::debug!(worker, %status, "nothing more can be read");
+                // Whoever sent what cannot be decoded is told; a broken connection tells nobody.
+                let _ = session.outbox.try_send(Err(status));
+                return "the connection broke, or what it carried cannot be decoded";
+            }
+            Ok(Ok(None)) => return "the worker closed the session",
+            Ok(Ok(Some(message))) => message.body,
+        };
+        heard = service.parts.clock.now();
+        session.last_seen.store(heard, Ordering::Relaxed);
+        match said {
+            Some(Said::Heartbeat(beat)) => {
+                let echo = CoordinatorMessage { body: Some(Body::Heartbeat(beat)) };
+                // A full queue holds signs of life of its own.
+                let _ = session.outbox.try_send(Ok(echo));
+            }
+            Some(said) => forward(service, worker, said).await,
+            // A newer worker may say what this version does not know.
+            None => {}
         }
     }
+}
 
-    async fn forward(&self, worker: &str, said: Said) {
-        if let Some(relay) = &self.relay {
-            return relay.forward(worker, said).await;
+async fn forward(service: &Service, worker: &str, said: Said) {
+    if let Some(relay) = &service.relay {
+        return relay.forward(worker, said).await;
+    }
+    let worker = worker.to_owned();
+    let ahead = ahead(&said).map(|last| Event::Ahead { worker: worker.clone(), last });
+    let (run, command) = match said {
+        Said::Progress(progress) => (progress.run.clone(), Command::Progress { worker, progress }),
+        Said::Decline(decline) => {
+            let (round, detail) = (decline.round, decline.detail.chars().take(512).collect());
+            let event = match decline.rejected() {
+                RejectReason::Unspecified if decline.can_settle => Event::Objects { worker, round, detail },
+                RejectReason::Unspecified => {
+                    Event::Declined { worker, round, reason: decline.reason(), detail }
+                }
+                // By a relay, which has looked at the update in this coordinator's place.
+                reason => Event::Rejected { worker, round, reason, detail },
+            };
+            (decline.run, Command::Machine(event))
         }
-        let worker = worker.to_owned();
-        let ahead = ahead(&said).map(|last| Event::Ahead { worker: worker.clone(), last });
-        let (run, command) = match said {
-            Said::Progress(progress) => (progress.run.clone(), Command::Progress { worker, progress }),
-            Said::Decline(decline) => {
-                let (round, detail) = (decline.round, decline.detail.chars().take(512).collect());
-                let event = match decline.rejected() {
-                    RejectReason::Unspecified if decline.can_settle => {
-                        Event::Objects { worker, round, detail }
-                    }
-                    RejectReason::Unspecified => {
-                        Event::Declined { worker, round, reason: decline.reason(), detail }
-                    }
-                    // By a relay, which has looked at the update in this coordinator's place.
-                    reason => Event::Rejected { worker, round, reason, detail },
-                };
-                (decline.run, Command::Machine(event))
-            }
-            Said::Evaluation(report) => {
-                let (run, round) = (report.run.clone(), report.round);
-                let report = super::evaluation::read(&worker, report);
-                let event = Event::Evaluated { worker, round, report };
-                (run, Command::Machine(event))
-            }
-            Said::Description(told) => {
-                (told.run, Command::Machine(Event::Described { worker, text: told.sites }))
-            }
-            Said::Introduction(said) => {
-                (said.run.clone(), Command::Introduced { worker, said: Box::new(said) })
-            }
-            Said::Vote(v1::Vote { run, round, signature, objection, .. }) => {
-                let answer = Answer::Vote(signature);
-                (run, helped(worker, round, answer, &objection))
-            }
-            Said::Shares(v1::Shares { run, round, shares, objection, .. }) => {
-                let answer = Answer::Shares(shares);
-                (run, helped(worker, round, answer, &objection))
-            }
-            Said::Hello(_) | Said::Heartbeat(_) => return,
-        };
-        if let Some(run) = self.fleet().run(&run) {
-            run.send(command).await;
-            if let Some(event) = ahead {
-                run.send(Command::Machine(event)).await;
-            }
+        Said::Evaluation(report) => {
+            let (run, round) = (report.run.clone(), report.round);
+            let report = super::evaluation::read(&worker, report);
+            let event = Event::Evaluated { worker, round, report };
+            (run, Command::Machine(event))
+        }
+        Said::Description(told) => {
+            (told.run, Command::Machine(Event::Described { worker, text: told.sites }))
+        }
+        Said::Introduction(said) => (said.run.clone(), Command::Introduced { worker, said: Box::new(said) }),
+        Said::Vote(v1::Vote { run, round, signature, objection, .. }) => {
+            let answer = Answer::Vote(signature);
+            (run, helped(worker, round, answer, &objection))
+        }
+        Said::Shares(v1::Shares { run, round, shares, objection, .. }) => {
+            let answer = Answer::Shares(shares);
+            (run, helped(worker, round, answer, &objection))
+        }
+        Said::Hello(_) | Said::Heartbeat(_) => return,
+    };
+    if let Some(run) = service.fleet().run(&run) {
+        run.send(command).await;
+        if let Some(event) = ahead {
+            run.send(Command::Machine(event)).await;
         }
     }
 }

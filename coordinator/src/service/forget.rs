@@ -2,17 +2,19 @@
 //! to it. What is left to do follows from the records alone, so that a restart goes on with it.
 
 use super::{
-    Service, draining,
+    Service, draining, find_run,
     first::First,
-    submit::{Prepared, store_failed, wrong},
+    ledger::{promise, save_first},
+    submit::{Prepared, check_room, note_full_disk, prepare, start_run, store_failed, wrong},
 };
 use crate::{
     Clock,
     access::{audit::Action, noted},
+    fleet::Fleet,
     machine,
     retrain::{Beginning, RecordError, RetrainError, Retraining},
-    run::{Command, RunHandle, Successor},
-    store::{Replaced, RunRecord, StoredEvent},
+    run::{Command, RunContext, RunHandle, Successor},
+    store::{Replaced, RunRecord, Store, StoredEvent, newest_model},
     transport::Peer,
 };
 use privacy::{Journal, Unit};
@@ -40,196 +42,189 @@ fn refused(error: RetrainError) -> Status {
     code.status(error.to_string())
 }
 
-impl Service {
-    /// Trains a run again without a worker, or tells what that would mean.
-    pub(super) async fn forget(
-        &self,
-        peer: &Peer,
-        request: v1::ForgetWorkerRequest,
-    ) -> Result<v1::Retraining, Status> {
-        if self.parts.stop.is_cancelled() {
-            return Err(draining());
-        }
-        let old = self.run(&request.run)?;
-        let _one_at_a_time = self.submission.lock().await;
-        let is_over = old.log.borrow().1;
-        if is_over && !request.dry_run {
-            // A run that is under way makes room for the new one.
-            self.check_room()?;
-        }
-        let (service, wanted, id) = (self.clone(), request, old.shared.id.clone());
-        let (mut told, prepared) = tokio::task::spawn_blocking(move || service.plan(&id, &wanted))
-            .await
-            .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-            .inspect_err(|status| self.note_full_disk(status))?;
-        if let Some(prepared) = prepared {
-            told.replacement = Some(self.begin_again(peer, prepared, &told)?);
-        }
-        Ok(told)
+/// Trains a run again without a worker, or tells what that would mean.
+pub(super) async fn forget(
+    service: &Service,
+    peer: &Peer,
+    request: v1::ForgetWorkerRequest,
+) -> Result<v1::Retraining, Status> {
+    if service.parts.stop.is_cancelled() {
+        return Err(draining());
     }
+    let old = find_run(service.fleet(), &request.run)?;
+    let _one_at_a_time = service.submission.lock().await;
+    let is_over = old.log.borrow().1;
+    if is_over && !request.dry_run {
+        // A run that is under way makes room for the new one.
+        check_room(&service.parts)?;
+    }
+    let (planning, wanted, id) = (service.clone(), request, old.shared.id.clone());
+    let (mut told, prepared) = tokio::task::spawn_blocking(move || plan(&planning, &id, &wanted))
+        .await
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .inspect_err(|status| note_full_disk(service, status))?;
+    if let Some(prepared) = prepared {
+        told.replacement = Some(begin_again(service, peer, prepared, &told)?);
+    }
+    Ok(told)
+}
 
-    /// Decides from where the run is trained again, and makes the new one. On a blocking thread.
-    fn plan(&self, run: &str, wanted: &v1::ForgetWorkerRequest) -> Result<Planned, Status> {
-        let runs = self.parts.store.runs().map_err(store_failed)?;
-        let record = runs.iter().find(|record| record.id == run);
-        let record = record.ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
-        let worker: String = wanted.worker.chars().take(80).collect();
-        let plan = Retraining::plan(&runs, record, &worker).map_err(refused)?;
-        let stale =
-            if wanted.keep { Vec::new() } else { plan.stale().iter().map(ToString::to_string).collect() };
-        let (promised_epsilon, epsilon) = self.price(run, &record.spec)?;
-        let (connected, workers) = (self.fleet().connected(), plan.workers().into_iter().collect::<Vec<_>>());
-        let told = v1::Retraining {
-            run: run.to_owned(),
-            worker: worker.clone(),
-            first_counted: plan.counted.map(|(first, _)| first),
-            last_counted: plan.counted.map(|(_, last)| last),
-            from_round: plan.from,
-            rounds: record.spec.rounds,
-            others: plan.others() as u64,
-            deleted: stale,
-            remains: plan.remains(&runs, wanted.keep),
-            promised_epsilon,
-            epsilon,
-            replacement: None,
-            absent: workers.iter().filter(|worker| !connected.contains(worker)).cloned().collect(),
-            workers,
-            patience_s: record.spec.cohort.deadline_s,
+/// Decides from where the run is trained again, and makes the new one. On a blocking thread.
+fn plan(service: &Service, run: &str, wanted: &v1::ForgetWorkerRequest) -> Result<Planned, Status> {
+    let runs = service.parts.store.runs().map_err(store_failed)?;
+    let record = runs.iter().find(|record| record.id == run);
+    let record = record.ok_or_else(|| ErrorCode::NotFound.status("the run is not in the store"))?;
+    let worker: String = wanted.worker.chars().take(80).collect();
+    let plan = Retraining::plan(&runs, record, &worker).map_err(refused)?;
+    let stale = if wanted.keep { Vec::new() } else { plan.stale().iter().map(ToString::to_string).collect() };
+    let (promised_epsilon, epsilon) = price(&service.parts, run, &record.spec)?;
+    let (connected, workers) = (service.fleet().connected(), plan.workers().into_iter().collect::<Vec<_>>());
+    let told = v1::Retraining {
+        run: run.to_owned(),
+        worker: worker.clone(),
+        first_counted: plan.counted.map(|(first, _)| first),
+        last_counted: plan.counted.map(|(_, last)| last),
+        from_round: plan.from,
+        rounds: record.spec.rounds,
+        others: plan.others() as u64,
+        deleted: stale,
+        remains: plan.remains(&runs, wanted.keep),
+        promised_epsilon,
+        epsilon,
+        replacement: None,
+        absent: workers.iter().filter(|worker| !connected.contains(worker)).cloned().collect(),
+        workers,
+        patience_s: record.spec.cohort.deadline_s,
+    };
+    if wanted.dry_run {
+        return Ok((told, None));
+    }
+    let (mut record, aggregator) = if plan.from == 0 {
+        begin_anew(service, &plan)?
+    } else {
+        (go_on_with_state(&service.parts.store, record, &plan)?, None)
+    };
+    let first_weights = std::mem::take(&mut record.history.kept);
+    record.history = plan.history(wanted.keep);
+    record.history.kept.extend(first_weights);
+    Ok((told, Some((record, aggregator))))
+}
+
+/// A run that begins with its first round.
+fn begin_anew(service: &Service, plan: &Retraining<'_>) -> Result<Prepared, Status> {
+    let first = match plan.beginning() {
+        Beginning::Own => First::Own,
+        Beginning::Kept(record) => First::Kept(record),
+    };
+    prepare(service, plan.spec(), first)
+}
+
+/// A run that goes on with a state that the old one has kept.
+fn go_on_with_state(store: &Store, old: &RunRecord, plan: &Retraining<'_>) -> Result<RunRecord, Status> {
+    let state = old.history.kept.get(&plan.from).cloned().unwrap_or_default();
+    let then = RunRecord { vectors: state.vectors, ..old.clone() };
+    let model = newest_model(store.blobs(), &then).map_err(store_failed)?;
+    let model = model.ok_or_else(|| ErrorCode::Store.status("a kept state lacks its model"))?;
+    let algorithm = old.spec.make_algorithm().map_err(wrong)?;
+    let fresh = old.spec.first_vectors(algorithm.as_ref(), model.weights, model.buffers).map_err(wrong)?;
+    let number = store.next_number().map_err(store_failed)?;
+    plan.record(number, fresh, |anew| store.blobs().put_all(anew)).map_err(|error| match error {
+        RecordError::Spec(error) => wrong(error),
+        RecordError::Store(error) => store_failed(error),
+    })
+}
+
+/// ε that a private run promises each client, and ε that it adds to its ledger if trained again; refuses if the
+/// budget has no room for that.
+fn price(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option<f64>, Option<f64>), Status> {
+    let handle = find_run(&parts.fleet, run)?;
+    let Some(aggregator) = handle.shared.privacy.aggregator() else { return Ok((None, None)) };
+    promise(parts, aggregator, spec)?;
+    let privacy = aggregator.spec();
+    let open = || Journal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
+    let known = parts.store.journal(&spec.data.name).map_err(store_failed)?;
+    let journal = known.map_or_else(open, |journal| (*journal).clone());
+    let promised = aggregator.adds(&open(), spec.rounds).filter(|_| privacy.unit() == Unit::Client);
+    Ok((promised, aggregator.adds(&journal, spec.rounds)))
+}
+
+/// Makes the new run durable and sets it going. The audit log has the order before anything follows from it.
+fn begin_again(
+    service: &Service,
+    peer: &Peer,
+    prepared: Prepared,
+    told: &v1::Retraining,
+) -> Result<RunSummary, Status> {
+    let (record, aggregator) = prepared;
+    let (now, store) = (Clock::unix_ms(), &service.parts.store);
+    let (run, worker, round) = (told.run.clone(), told.worker.clone(), told.from_round);
+    let subject = format!("{run}/{worker}");
+    let before = find_run(service.fleet(), &run)?.summary.borrow().model_digest.clone();
+    let outcome = format!("ok: from round {round} on as {}; model before: {before}", record.id);
+    let note = noted(peer, Action::Forget, subject);
+    store.access().note(note.clone().with_outcome(outcome), now).map_err(store_failed)?;
+    let events = [
+        RunEvent::Submitted { name: record.spec.name.clone() },
+        RunEvent::TrainedAgain { run, worker, round },
+    ];
+    let events = (0..).zip(events).map(|(sequence, event)| StoredEvent { sequence, time_ms: now, event });
+    save_first(&service.parts.store, &record, &events.collect::<Vec<_>>(), aggregator.as_deref())
+        .inspect_err(|status| {
+            service.parts.access.note(note.with_outcome(status.message()));
+            note_full_disk(service, status);
+        })?;
+    start_run(service, record, aggregator)
+}
+
+/// Refuses to go on with a run that is trained again without a worker.
+pub(super) fn check_place(fleet: &Fleet, run: &RunHandle) -> Result<(), Status> {
+    let id = &run.shared.id;
+    let has_place = |other: &&RunHandle| {
+        let state = other.summary.borrow().state();
+        let is_given_up = matches!(state, RunState::Cancelled | RunState::Failed);
+        other.shared.replaces.as_ref() == Some(id) && !is_given_up
+    };
+    let runs = fleet.runs();
+    let Some(other) = runs.iter().find(has_place) else { return Ok(()) };
+    let by = &other.shared.id;
+    let text = format!("run `{id}` is trained again without one of its workers; go on with run `{by}`");
+    Err(ErrorCode::State.status(text))
+}
+
+/// Ends the run whose place a new one takes, and deletes its models once the new one is done; then, or when the
+/// coordinator stops, there is nothing left to do.
+pub(super) async fn take_place(parts: RunContext, new: RunHandle, replaced: Replaced) {
+    tokio::select! {
+        biased;
+        () = parts.stop.cancelled() => {}
+        () = replace(&parts.fleet, new, replaced) => {}
+    }
+}
+
+async fn replace(fleet: &Fleet, new: RunHandle, replaced: Replaced) {
+    let Some(old) = fleet.run(&replaced.run) else { return };
+    if !old.log.borrow().1 {
+        let command = machine::Command::Cancel;
+        old.ask(|reply| Command::Control { command, reply }).await;
+    }
+    let mut summary = new.summary.clone();
+    let model_digest = loop {
+        let (state, digest) = {
+            let newest = summary.borrow_and_update();
+            (newest.state(), newest.model_digest.clone())
         };
-        if wanted.dry_run {
-            return Ok((told, None));
+        match state {
+            RunState::Finished | RunState::Exhausted => break digest,
+            // The old models stay.
+            RunState::Cancelled => return,
+            _ => {}
         }
-        let (mut record, aggregator) = if plan.from == 0 {
-            self.begin_anew(&plan)?
-        } else {
-            (self.go_on_with_state(record, &plan)?, None)
-        };
-        let first_weights = std::mem::take(&mut record.history.kept);
-        record.history = plan.history(wanted.keep);
-        record.history.kept.extend(first_weights);
-        Ok((told, Some((record, aggregator))))
-    }
-
-    /// A run that begins with its first round.
-    fn begin_anew(&self, plan: &Retraining<'_>) -> Result<Prepared, Status> {
-        let first = match plan.beginning() {
-            Beginning::Own => First::Own,
-            Beginning::Kept(record) => First::Kept(record),
-        };
-        self.prepare(plan.spec(), first)
-    }
-
-    /// A run that goes on with a state that the old one has kept.
-    fn go_on_with_state(&self, old: &RunRecord, plan: &Retraining<'_>) -> Result<RunRecord, Status> {
-        let store = &self.parts.store;
-        let state = old.history.kept.get(&plan.from).cloned().unwrap_or_default();
-        let then = RunRecord { vectors: state.vectors, ..old.clone() };
-        let model = store.newest_model(&then).map_err(store_failed)?;
-        let model = model.ok_or_else(|| ErrorCode::Store.status("a kept state lacks its model"))?;
-        let algorithm = old.spec.make_algorithm().map_err(wrong)?;
-        let fresh =
-            old.spec.first_vectors(algorithm.as_ref(), model.weights, model.buffers).map_err(wrong)?;
-        let number = store.next_number().map_err(store_failed)?;
-        plan.record(number, fresh, |anew| store.blobs().put_all(anew)).map_err(|error| match error {
-            RecordError::Spec(error) => wrong(error),
-            RecordError::Store(error) => store_failed(error),
-        })
-    }
-
-    /// ε that a private run promises each client, and ε that it adds to its ledger if trained again; refuses if the
-    /// budget has no room for that.
-    fn price(&self, run: &str, spec: &RunSpec) -> Result<(Option<f64>, Option<f64>), Status> {
-        let handle = self.run(run)?;
-        let Some(aggregator) = handle.shared.privacy.aggregator() else { return Ok((None, None)) };
-        self.promise(aggregator, spec)?;
-        let privacy = aggregator.spec();
-        let open = || Journal::open(&spec.data.name, privacy.unit(), privacy.adjacency());
-        let known = self.parts.store.journal(&spec.data.name).map_err(store_failed)?;
-        let journal = known.map_or_else(open, |journal| (*journal).clone());
-        let promised = aggregator.adds(&open(), spec.rounds).filter(|_| privacy.unit() == Unit::Client);
-        Ok((promised, aggregator.adds(&journal, spec.rounds)))
-    }
-
-    /// Makes the new run durable and sets it going. The audit log has the order before anything follows from it.
-    fn begin_again(
-        &self,
-        peer: &Peer,
-        prepared: Prepared,
-        told: &v1::Retraining,
-    ) -> Result<RunSummary, Status> {
-        let (record, aggregator) = prepared;
-        let (now, store) = (Clock::unix_ms(), &self.parts.store);
-        let (run, worker, round) = (told.run.clone(), told.worker.clone(), told.from_round);
-        let subject = format!("{run}/{worker}");
-        let before = self.run(&run)?.summary.borrow().model_digest.clone();
-        let outcome = format!("ok: from round {round} on as {}; model before: {before}", record.id);
-        let note = noted(peer, Action::Forget, subject);
-        store.note(note.clone().with_outcome(outcome), now).map_err(store_failed)?;
-        let events = [
-            RunEvent::Submitted { name: record.spec.name.clone() },
-            RunEvent::TrainedAgain { run, worker, round },
-        ];
-        let events = (0..).zip(events).map(|(sequence, event)| StoredEvent { sequence, time_ms: now, event });
-        self.save_first(&record, &events.collect::<Vec<_>>(), aggregator.as_deref()).inspect_err(
-            |status| {
-                self.parts.access.note(note.with_outcome(status.message()));
-                self.note_full_disk(status);
-            },
-        )?;
-        self.start_run(record, aggregator)
-    }
-
-    /// Refuses to go on with a run that is trained again without a worker.
-    pub(super) fn check_place(&self, run: &RunHandle) -> Result<(), Status> {
-        let id = &run.shared.id;
-        let has_place = |other: &&RunHandle| {
-            let state = other.summary.borrow().state();
-            let is_given_up = matches!(state, RunState::Cancelled | RunState::Failed);
-            other.shared.replaces.as_ref() == Some(id) && !is_given_up
-        };
-        let runs = self.fleet().runs();
-        let Some(other) = runs.iter().find(has_place) else { return Ok(()) };
-        let by = &other.shared.id;
-        let text = format!("run `{id}` is trained again without one of its workers; go on with run `{by}`");
-        Err(ErrorCode::State.status(text))
-    }
-
-    /// Ends the run whose place a new one takes, and deletes its models once the new one is done; then, or when the
-    /// coordinator stops, there is nothing left to do.
-    pub(super) async fn take_place(self, new: RunHandle, replaced: Replaced) {
-        let stop = self.parts.stop.clone();
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => {}
-            () = self.replace(new, replaced) => {}
+        if summary.changed().await.is_err() {
+            return;
         }
-    }
-
-    async fn replace(&self, new: RunHandle, replaced: Replaced) {
-        let Some(old) = self.fleet().run(&replaced.run) else { return };
-        if !old.log.borrow().1 {
-            let command = machine::Command::Cancel;
-            old.ask(|reply| Command::Control { command, reply }).await;
-        }
-        let mut summary = new.summary.clone();
-        let model_digest = loop {
-            let (state, digest) = {
-                let newest = summary.borrow_and_update();
-                (newest.state(), newest.model_digest.clone())
-            };
-            match state {
-                RunState::Finished | RunState::Exhausted => break digest,
-                // The old models stay.
-                RunState::Cancelled => return,
-                _ => {}
-            }
-            if summary.changed().await.is_err() {
-                return;
-            }
-        };
-        let to = Successor { run: new.shared.id.clone(), model_digest, replaced };
-        while old.ask(|reply| Command::GiveWay { to: to.clone(), reply }).await == Some(false) {
-            tokio::time::sleep(PAUSE).await;
-        }
+    };
+    let to = Successor { run: new.shared.id.clone(), model_digest, replaced };
+    while old.ask(|reply| Command::GiveWay { to: to.clone(), reply }).await == Some(false) {
+        tokio::time::sleep(PAUSE).await;
     }
 }

@@ -6,106 +6,95 @@ use crate::{
     machine::Event,
     private::PrivateAggregator,
     run::{Command, RunHandle, payment},
-    store::{Heard, Lost, Payment, StoreError},
+    store::{Heard, Lost, Payment, StoreError, find_lost},
 };
 use proto::{digest::Digest, names::RunId, spec::RunSpec, v1::HeardRun};
-use std::{
-    collections::BTreeMap,
-    sync::{MutexGuard, PoisonError},
-};
 
 /// Runs that are compared at a greeting.
 const RUNS_MAX: usize = 32;
 /// Runs whose comparison is remembered.
 const COMPARED_MAX: usize = 10_000;
 
-impl Service {
-    /// Compares what a worker has heard with what is stored, before it takes part in anything.
-    pub(super) async fn learn_of_lost(&self, worker: &str, heard: Vec<HeardRun>) {
-        let history = self.parts.store.history();
-        let newer = |heard: &HeardRun| {
-            heard.history == history
-                && heard.run.parse::<RunId>().is_ok()
-                && self.compared().get(&name(heard)).is_none_or(|compared| heard.rounds > *compared)
-        };
-        let heard: Vec<HeardRun> = heard.into_iter().take(RUNS_MAX).filter(newer).collect();
-        if heard.is_empty() {
-            return;
-        }
-        let (service, worker) = (self.clone(), worker.to_owned());
-        let compared = tokio::task::spawn_blocking(move || {
-            heard.into_iter().try_for_each(|heard| service.compare(&worker, heard))
-        });
-        let compared = compared.await.map_err(|error| error.to_string());
-        if let Err(error) = compared.and_then(|compared| compared.map_err(|error| error.to_string())) {
-            tracing::error!(error, "it is not known whether workers know later rounds than this folder");
-        }
+/// Compares what a worker has heard with what is stored, before it takes part in anything.
+pub(super) async fn learn_of_lost(service: &Service, worker: &str, heard: Vec<HeardRun>) {
+    let history = service.parts.store.history();
+    let newer = |heard: &HeardRun| {
+        heard.history == history
+            && heard.run.parse::<RunId>().is_ok()
+            && service.compared().get(&name(heard)).is_none_or(|compared| heard.rounds > *compared)
+    };
+    let heard: Vec<HeardRun> = heard.into_iter().take(RUNS_MAX).filter(newer).collect();
+    if heard.is_empty() {
+        return;
     }
-
-    /// Rounds up to which each run was compared: thousands of workers say the same.
-    fn compared(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.compared.lock().unwrap_or_else(PoisonError::into_inner)
+    let (service, worker) = (service.clone(), worker.to_owned());
+    let compared = tokio::task::spawn_blocking(move || {
+        heard.into_iter().try_for_each(|heard| compare(&service, &worker, heard))
+    });
+    let compared = compared.await.map_err(|error| error.to_string());
+    if let Err(error) = compared.and_then(|compared| compared.map_err(|error| error.to_string())) {
+        tracing::error!(error, "it is not known whether workers know later rounds than this folder");
     }
+}
 
-    /// Notes what the store lacks, and pays for what it has released. On a blocking thread.
-    fn compare(&self, worker: &str, heard: HeardRun) -> Result<(), StoreError> {
-        let name = name(&heard);
-        let HeardRun { run, rounds, spec, length, .. } = heard;
-        let payments = payments(&spec, length, rounds);
-        let dataset = payments.as_ref().map(|[payment, _]| payment.dataset.clone());
-        let is_correlated = payments.as_ref().is_some_and(|[before, _]| before.event.is_some());
-        if payments.is_none() && !spec.is_empty() {
-            tracing::warn!(run, worker, rounds, "a worker tells of a private run that makes no sense here");
-            return Ok(());
+/// Notes what the store lacks, and pays for what it has released. On a blocking thread.
+fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), StoreError> {
+    let name = name(&heard);
+    let HeardRun { run, rounds, spec, length, .. } = heard;
+    let payments = payments(&spec, length, rounds);
+    let dataset = payments.as_ref().map(|[payment, _]| payment.dataset.clone());
+    let is_correlated = payments.as_ref().is_some_and(|[before, _]| before.event.is_some());
+    if payments.is_none() && !spec.is_empty() {
+        tracing::warn!(run, worker, rounds, "a worker tells of a private run that makes no sense here");
+        return Ok(());
+    }
+    let heard = Heard { run, name, rounds, payments };
+    let lost = find_lost(&service.parts.store, &heard)?;
+    {
+        let mut compared = service.compared();
+        if compared.len() >= COMPARED_MAX {
+            compared.clear();
         }
-        let heard = Heard { run, name, rounds, payments };
-        let lost = self.parts.store.find_lost(&heard)?;
-        {
-            let mut compared = self.compared();
-            if compared.len() >= COMPARED_MAX {
-                compared.clear();
-            }
-            compared.insert(heard.name.clone(), heard.rounds);
-        }
-        let Some(Lost { known, paid }) = lost else { return Ok(()) };
-        let run = heard.run;
-        let active = |handle: &RunHandle| handle.shared.id == run && !handle.log.borrow().1;
-        if let Some(handle) = self.fleet().run(&run).filter(|handle| is_correlated && active(handle)) {
-            // Its noise belongs to the round: on another sum it would leave the difference of both bare.
-            let reason = format!(
-                "a restored backup lacks rounds of it that were released, and its noise must not be used twice; \
-                 begin another run with its model: `starling run submit FILE --from {run}`"
-            );
-            handle.send_blocking(Command::Machine(Event::Failed { reason }));
-        }
-        if known.is_some()
-            && let Some(handle) = self.fleet().run(&run)
-        {
-            let reason = format!("a backup was restored, and `{worker}` knows later rounds");
-            handle.send_blocking(Command::ResetStates { reason, is_restored: true });
-        }
-        let here = known.map_or_else(|| "none".to_owned(), |known| known.to_string());
-        let ledger = match dataset {
-            None => String::new(),
-            Some(dataset) if paid => {
-                format!("; the privacy ledger of `{dataset}` was charged for the releases that it lacks")
-            }
-            Some(dataset) => format!(
-                "; the privacy ledger of `{dataset}` lacks their releases and counts another promise: begin no \
-                 private run on it"
-            ),
-        };
-        tracing::warn!(
-            run,
-            worker,
-            "this data directory is an older copy, perhaps a restored backup: a worker knows {rounds} rounds of \
-             `{run}`, here are {here}{ledger}. Revoke again whom you have revoked since, and submit again what is \
-             missing"
+        compared.insert(heard.name.clone(), heard.rounds);
+    }
+    let Some(Lost { known, paid }) = lost else { return Ok(()) };
+    let run = heard.run;
+    let active = |handle: &RunHandle| handle.shared.id == run && !handle.log.borrow().1;
+    if let Some(handle) = service.fleet().run(&run).filter(|handle| is_correlated && active(handle)) {
+        // Its noise belongs to the round: on another sum it would leave the difference of both bare.
+        let reason = format!(
+            "a restored backup lacks rounds of it that were released, and its noise must not be used twice; \
+             begin another run with its model: `starling run submit FILE --from {run}`"
         );
-        let outcome = format!("worker {worker} knows {rounds} rounds, here are {here}{ledger}");
-        self.parts.access.note(Note::own(Action::Restored, run.as_str()).with_outcome(&outcome));
-        Ok(())
+        handle.send_blocking(Command::Machine(Event::Failed { reason }));
     }
+    if known.is_some()
+        && let Some(handle) = service.fleet().run(&run)
+    {
+        let reason = format!("a backup was restored, and `{worker}` knows later rounds");
+        handle.send_blocking(Command::ResetStates { reason, is_restored: true });
+    }
+    let here = known.map_or_else(|| "none".to_owned(), |known| known.to_string());
+    let ledger = match dataset {
+        None => String::new(),
+        Some(dataset) if paid => {
+            format!("; the privacy ledger of `{dataset}` was charged for the releases that it lacks")
+        }
+        Some(dataset) => format!(
+            "; the privacy ledger of `{dataset}` lacks their releases and counts another promise: begin no \
+             private run on it"
+        ),
+    };
+    tracing::warn!(
+        run,
+        worker,
+        "this data directory is an older copy, perhaps a restored backup: a worker knows {rounds} rounds of \
+         `{run}`, here are {here}{ledger}. Revoke again whom you have revoked since, and submit again what is \
+         missing"
+    );
+    let outcome = format!("worker {worker} knows {rounds} rounds, here are {here}{ledger}");
+    service.parts.access.note(Note::own(Action::Restored, run.as_str()).with_outcome(&outcome));
+    Ok(())
 }
 
 /// Name under which a run is noted: one for each cost that is claimed.

@@ -30,7 +30,7 @@ pub(super) async fn take(
 ) -> Option<Decision> {
     let (worker, round) = (header.worker.clone(), header.round);
     // Drawn before the first assignment.
-    let circle = run.shared.circle(round)?;
+    let circle = run.shared.circle.of(round)?;
     let digest = match vet(header, &circle, run.shared.spec.lr(round)) {
         Ok(digest) => digest,
         Err(refusal) => return refuse(run, header, refusal).await,

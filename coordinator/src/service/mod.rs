@@ -21,6 +21,7 @@ mod upload;
 mod weights;
 
 pub(crate) use routes::FleetRoutes;
+pub(crate) use submit::restart_run;
 pub(crate) use upload::Replies;
 pub(crate) use weights::Arrivals;
 
@@ -30,7 +31,10 @@ use crate::{
     run::{RunContext, RunHandle},
 };
 use proto::v1::ErrorCode;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, MutexGuard, PoisonError},
+};
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
@@ -56,25 +60,30 @@ impl Service {
         &self.parts.fleet
     }
 
-    fn run(&self, id: &str) -> Result<RunHandle, Status> {
-        self.fleet().run(id).ok_or_else(|| {
-            let short: String = id.chars().take(80).collect();
-            let runs = self.fleet().runs();
-            let named: Vec<String> =
-                runs.iter().filter(|run| run.shared.spec.name == id).map(in_words).collect();
-            if !named.is_empty() {
-                let text = format!(
-                    "{} runs are called `{short}`; name one by its id: {}",
-                    named.len(),
-                    named.join(", ")
-                );
-                return ErrorCode::NotFound.status(text);
-            }
-            let known: Vec<String> = runs.iter().map(|run| run.shared.id.clone()).collect();
-            let known = if known.is_empty() { "there are none".to_owned() } else { known.join(", ") };
-            ErrorCode::NotFound.status(format!("no run `{short}`; known runs: {known}"))
-        })
+    /// Rounds up to which each run was compared: thousands of workers say the same.
+    fn compared(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.compared.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Finds a run by its id or its name, or says which runs there are.
+fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
+    fleet.run(id).ok_or_else(|| {
+        let short: String = id.chars().take(80).collect();
+        let runs = fleet.runs();
+        let named: Vec<String> = runs.iter().filter(|run| run.shared.spec.name == id).map(in_words).collect();
+        if !named.is_empty() {
+            let text = format!(
+                "{} runs are called `{short}`; name one by its id: {}",
+                named.len(),
+                named.join(", ")
+            );
+            return ErrorCode::NotFound.status(text);
+        }
+        let known: Vec<String> = runs.iter().map(|run| run.shared.id.clone()).collect();
+        let known = if known.is_empty() { "there are none".to_owned() } else { known.join(", ") };
+        ErrorCode::NotFound.status(format!("no run `{short}`; known runs: {known}"))
+    })
 }
 
 /// A run with its state, for a choice between several.

@@ -1,10 +1,23 @@
 //! `starling.v1.Operator`: submitting, watching and steering runs.
 
-use super::{Service, draining, first::First, peer_of};
+use super::{
+    Service,
+    backup::back_up,
+    draining,
+    export::export,
+    find_run,
+    first::First,
+    forget::forget,
+    ledger::{ledgers, reset},
+    peer_of,
+    submit::{extend, revive, submit},
+    weights::take_offer,
+};
 use crate::{
     access::{audit::Action, noted},
     machine,
-    run::{Command, RunHandle},
+    run::{Command, RunHandle, check_reset},
+    store::Store,
 };
 use futures::Stream;
 use proto::v1::{self, ErrorCode, Event, ExportMessage, RunState, RunSummary, operator_server::Operator};
@@ -30,7 +43,7 @@ impl Operator for Service {
         request: Request<v1::SubmitRunRequest>,
     ) -> Result<Response<RunSummary>, Status> {
         let peer = peer_of(&request)?;
-        self.submit(&peer, &request.into_inner().spec, First::Own).await.map(Response::new)
+        submit(self, &peer, &request.into_inner().spec, First::Own).await.map(Response::new)
     }
 
     async fn submit_run_from(
@@ -40,7 +53,7 @@ impl Operator for Service {
         let peer = peer_of(&request)?;
         let v1::SubmitRunFromRequest { spec, first } = request.into_inner();
         let first = first.ok_or_else(|| ErrorCode::Malformed.status("expected weights or a run"))?;
-        self.submit(&peer, &spec, First::read(first)?).await.map(Response::new)
+        submit(self, &peer, &spec, First::read(first)?).await.map(Response::new)
     }
 
     async fn offer_weights(
@@ -54,7 +67,7 @@ impl Operator for Service {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = service.take_offer(inbound, sender) => {}
+                () = take_offer(&service, inbound, sender) => {}
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(replies))))
@@ -66,7 +79,7 @@ impl Operator for Service {
     }
 
     async fn show_run(&self, request: Request<v1::RunRequest>) -> Result<Response<v1::RunDetail>, Status> {
-        let run = self.run(&request.into_inner().run)?;
+        let run = find_run(self.fleet(), &request.into_inner().run)?;
         let detail = run.ask(|reply| Command::Show { reply }).await.ok_or_else(draining)?;
         Ok(Response::new(detail))
     }
@@ -76,7 +89,7 @@ impl Operator for Service {
         request: Request<v1::WatchRunRequest>,
     ) -> Result<Response<Self::WatchRunStream>, Status> {
         let request = request.into_inner();
-        let run = self.run(&request.run)?;
+        let run = find_run(self.fleet(), &request.run)?;
         let (sender, events) = mpsc::channel(PAGE);
         let service = self.clone();
         self.tasks.spawn(async move {
@@ -84,7 +97,7 @@ impl Operator for Service {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => drop(sender.try_send(Err(draining()))),
-                () = service.follow(run, request.from, &sender) => {}
+                () = follow(&service.parts.store, run, request.from, &sender) => {}
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(events))))
@@ -96,7 +109,7 @@ impl Operator for Service {
     ) -> Result<Response<RunSummary>, Status> {
         let peer = peer_of(&request)?;
         let request = request.into_inner();
-        let run = self.run(&request.run)?;
+        let run = find_run(self.fleet(), &request.run)?;
         let (command, action) = match request.command() {
             v1::RunCommand::Pause => (machine::Command::Pause, Action::Paused),
             v1::RunCommand::Resume | v1::RunCommand::ResumeAnew => {
@@ -109,10 +122,10 @@ impl Operator for Service {
         };
         let state = run.summary.borrow().state();
         if request.command() == v1::RunCommand::ResumeAnew {
-            Self::reset_states(&run, state).await?;
+            reset_states(&run, state).await?;
         }
         if state == RunState::Failed && command == machine::Command::Resume {
-            return self.revive(&peer, &run).await.map(Response::new);
+            return revive(self, &peer, &run).await.map(Response::new);
         }
         if matches!(state, RunState::Finished | RunState::Cancelled | RunState::Failed | RunState::Exhausted)
         {
@@ -129,7 +142,7 @@ impl Operator for Service {
         request: Request<v1::ExtendRunRequest>,
     ) -> Result<Response<RunSummary>, Status> {
         let peer = peer_of(&request)?;
-        self.extend(&peer, &request.into_inner()).await.map(Response::new)
+        extend(self, &peer, &request.into_inner()).await.map(Response::new)
     }
 
     async fn forget_worker(
@@ -137,7 +150,7 @@ impl Operator for Service {
         request: Request<v1::ForgetWorkerRequest>,
     ) -> Result<Response<v1::Retraining>, Status> {
         let peer = peer_of(&request)?;
-        self.forget(&peer, request.into_inner()).await.map(Response::new)
+        forget(self, &peer, request.into_inner()).await.map(Response::new)
     }
 
     async fn export_run(
@@ -145,7 +158,7 @@ impl Operator for Service {
         request: Request<v1::ExportRequest>,
     ) -> Result<Response<Self::ExportRunStream>, Status> {
         let peer = peer_of(&request)?;
-        let messages = self.export(&peer, request.into_inner()).await?;
+        let messages = export(&self.parts, &peer, request.into_inner()).await?;
         Ok(Response::new(Box::pin(messages)))
     }
 
@@ -154,7 +167,7 @@ impl Operator for Service {
         request: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
         let peer = peer_of(&request)?;
-        let parts = self.back_up(&peer, &request.into_inner())?;
+        let parts = back_up(&self.parts, &peer, &request.into_inner())?;
         Ok(Response::new(Box::pin(parts)))
     }
 
@@ -169,7 +182,7 @@ impl Operator for Service {
         &self,
         request: Request<v1::ReadLedgersRequest>,
     ) -> Result<Response<v1::LedgerList>, Status> {
-        self.ledgers(request.into_inner()).await.map(Response::new)
+        ledgers(&self.parts.store, request.into_inner()).await.map(Response::new)
     }
 
     async fn reset_ledger(
@@ -177,7 +190,7 @@ impl Operator for Service {
         request: Request<v1::ResetLedgerRequest>,
     ) -> Result<Response<v1::Ledger>, Status> {
         let peer = peer_of(&request)?;
-        self.reset(&peer, request.into_inner()).await.map(Response::new)
+        reset(self, &peer, request.into_inner()).await.map(Response::new)
     }
 
     async fn release_worker(
@@ -197,50 +210,53 @@ impl Operator for Service {
     }
 }
 
-impl Service {
-    /// Lets every worker begin with an empty client state when a run is resumed.
-    async fn reset_states(run: &RunHandle, state: RunState) -> Result<(), Status> {
-        let id = &run.shared.id;
-        run.shared.check_reset().map_err(|why| ErrorCode::State.status(format!("run `{id}` {why}")))?;
-        if !matches!(state, RunState::Failed | RunState::Paused) {
-            let text = format!("run `{id}` is under way; hold it first with `starling run pause {id}`");
-            return Err(ErrorCode::State.status(text));
-        }
-        let reason = "an operator has asked for it".to_owned();
-        run.send(Command::ResetStates { reason, is_restored: false }).await;
-        Ok(())
+/// Lets every worker begin with an empty client state when a run is resumed.
+async fn reset_states(run: &RunHandle, state: RunState) -> Result<(), Status> {
+    let id = &run.shared.id;
+    check_reset(&run.shared).map_err(|why| ErrorCode::State.status(format!("run `{id}` {why}")))?;
+    if !matches!(state, RunState::Failed | RunState::Paused) {
+        let text = format!("run `{id}` is under way; hold it first with `starling run pause {id}`");
+        return Err(ErrorCode::State.status(text));
     }
+    let reason = "an operator has asked for it".to_owned();
+    run.send(Command::ResetStates { reason, is_restored: false }).await;
+    Ok(())
+}
 
-    /// Sends a run's log from a sequence number on, then live, until the run has ended.
-    async fn follow(&self, run: RunHandle, mut from: u64, sender: &mpsc::Sender<Result<Event, Status>>) {
-        let mut log = run.log.clone();
-        loop {
-            let (next, ended) = *log.borrow_and_update();
-            while from < next {
-                let (store, id) = (Arc::clone(&self.parts.store), run.shared.id.clone());
-                let page = tokio::task::spawn_blocking(move || store.events(&id, from, PAGE)).await;
-                let events = match page {
-                    Ok(Ok(events)) if !events.is_empty() => events,
-                    Ok(Ok(_)) => break,
-                    Ok(Err(error)) => {
-                        return drop(sender.send(Err(ErrorCode::Store.status(error.to_string()))).await);
-                    }
-                    Err(error) => {
-                        return drop(sender.send(Err(ErrorCode::Store.status(error.to_string()))).await);
-                    }
-                };
-                for event in events {
-                    from = event.sequence + 1;
-                    let body = serde_json::to_string(&event.event).unwrap_or_default();
-                    let event = Event { sequence: event.sequence, time_ms: event.time_ms, body };
-                    if sender.send(Ok(event)).await.is_err() {
-                        return;
-                    }
+/// Sends a run's log from a sequence number on, then live, until the run has ended.
+async fn follow(
+    store: &Arc<Store>,
+    run: RunHandle,
+    mut from: u64,
+    sender: &mpsc::Sender<Result<Event, Status>>,
+) {
+    let mut log = run.log.clone();
+    loop {
+        let (next, ended) = *log.borrow_and_update();
+        while from < next {
+            let (store, id) = (Arc::clone(store), run.shared.id.clone());
+            let page = tokio::task::spawn_blocking(move || store.events(&id, from, PAGE)).await;
+            let events = match page {
+                Ok(Ok(events)) if !events.is_empty() => events,
+                Ok(Ok(_)) => break,
+                Ok(Err(error)) => {
+                    return drop(sender.send(Err(ErrorCode::Store.status(error.to_string()))).await);
+                }
+                Err(error) => {
+                    return drop(sender.send(Err(ErrorCode::Store.status(error.to_string()))).await);
+                }
+            };
+            for event in events {
+                from = event.sequence + 1;
+                let body = serde_json::to_string(&event.event).unwrap_or_default();
+                let event = Event { sequence: event.sequence, time_ms: event.time_ms, body };
+                if sender.send(Ok(event)).await.is_err() {
+                    return;
                 }
             }
-            if ended || log.changed().await.is_err() {
-                return;
-            }
+        }
+        if ended || log.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `starling.v1.Fleet` as HTTP/2 sees it. Sessions go through tonic's codec; the calls that move vectors
 //! read and write their messages without its copies (`proto::messages`).
 
-use super::{Service, draining, upload};
+use super::{Service, draining, fleet, upload};
 use crate::transport::Peer;
 use futures::{Stream, StreamExt, future::BoxFuture, stream};
 use http_body::Frame;
@@ -75,7 +75,7 @@ impl StreamingService<WorkerMessage> for Sessions {
 
     fn call(&mut self, request: Request<Streaming<WorkerMessage>>) -> Self::Future {
         let service = self.0.clone();
-        Box::pin(async move { service.session(request) })
+        Box::pin(async move { fleet::session(&service, request) })
     }
 }
 
@@ -85,11 +85,11 @@ async fn fetch(service: &Service, request: http::Request<Body>) -> Result<http::
     let asked =
         asked.message().await?.ok_or_else(|| Status::invalid_argument("a request without its message"))?;
     if let Some(relay) = &service.relay
-        && let Some(chunks) = relay.provide(&asked).await?
+        && let Some(chunks) = relay.vectors.provide(&asked).await?
     {
         return Ok(response(speed.carry(chunks_body(chunks))));
     }
-    Ok(response(speed.carry(chunks_body(service.fetch(&asked)?))))
+    Ok(response(speed.carry(chunks_body(fleet::fetch(&service.parts, &asked)?))))
 }
 
 fn upload(service: &Service, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {

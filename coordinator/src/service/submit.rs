@@ -1,6 +1,12 @@
 //! Accepting a run: its file, what it begins with, what it promises, its first record.
 
-use super::{Service, best, draining, first::First, server_step};
+use super::{
+    Service, best, draining, find_run,
+    first::{First, first_model},
+    forget::{check_place, take_place},
+    ledger::{promise, save_first},
+    server_step,
+};
 use crate::{
     Clock,
     access::{audit::Action, noted},
@@ -8,8 +14,8 @@ use crate::{
     health::Part,
     memory,
     private::PrivateAggregator,
-    run::{Actor, Command, RunHandle},
-    store::{BeginError, RunRecord, StoreError, StoredEvent},
+    run::{Actor, Command, RunContext, RunHandle},
+    store::{BeginError, RunRecord, StoreError, StoredEvent, begin_run},
     transport::Peer,
 };
 use proto::{
@@ -36,143 +42,149 @@ pub(super) fn store_failed(error: StoreError) -> Status {
     ErrorCode::Store.status(error.to_string())
 }
 
-impl Service {
-    /// Accepts a run file, or refuses it with the reason.
-    pub(super) async fn submit(&self, peer: &Peer, spec: &str, first: First) -> Result<RunSummary, Status> {
-        if self.parts.stop.is_cancelled() {
-            return Err(draining());
-        }
-        let spec = RunSpec::from_toml(spec).and_then(RunSpec::for_coordinator).map_err(wrong)?;
-        self.fleet().check_model(&spec).map_err(wrong)?;
-        self.fleet().check_relays(&spec).map_err(wrong)?;
-        let _one_at_a_time = self.submission.lock().await;
-        self.check_room()?;
-        let service = self.clone();
-        let (record, aggregator) = tokio::task::spawn_blocking(move || service.prepare(spec, first))
-            .await
-            .map_err(|error| ErrorCode::Store.status(error.to_string()))?
-            .inspect_err(|status| self.note_full_disk(status))?;
-        let event = RunEvent::Submitted { name: record.spec.name.clone() };
-        let submitted = StoredEvent { sequence: 0, time_ms: Clock::unix_ms(), event };
-        self.save_first(&record, &[submitted], aggregator.as_deref())
-            .inspect_err(|status| self.note_full_disk(status))?;
-        self.parts.health.works(Part::Store);
-        let few = record.spec.few_workers().map(str::to_owned);
-        let notes = best::unjudged(&record.spec, self.parts.host.as_ref()).into_iter().chain(few).collect();
-        let summary = self.start_run(record, aggregator)?;
-        self.parts.access.note(noted(peer, Action::Submitted, summary.id.as_str()));
-        Ok(RunSummary { notes, ..summary })
+/// Accepts a run file, or refuses it with the reason.
+pub(super) async fn submit(
+    service: &Service,
+    peer: &Peer,
+    spec: &str,
+    first: First,
+) -> Result<RunSummary, Status> {
+    if service.parts.stop.is_cancelled() {
+        return Err(draining());
     }
+    let spec = RunSpec::from_toml(spec).and_then(RunSpec::for_coordinator).map_err(wrong)?;
+    service.fleet().check_model(&spec).map_err(wrong)?;
+    service.fleet().check_relays(&spec).map_err(wrong)?;
+    let _one_at_a_time = service.submission.lock().await;
+    check_room(&service.parts)?;
+    let preparing = service.clone();
+    let (record, aggregator) = tokio::task::spawn_blocking(move || prepare(&preparing, spec, first))
+        .await
+        .map_err(|error| ErrorCode::Store.status(error.to_string()))?
+        .inspect_err(|status| note_full_disk(service, status))?;
+    let event = RunEvent::Submitted { name: record.spec.name.clone() };
+    let submitted = StoredEvent { sequence: 0, time_ms: Clock::unix_ms(), event };
+    save_first(&service.parts.store, &record, &[submitted], aggregator.as_deref())
+        .inspect_err(|status| note_full_disk(service, status))?;
+    service.parts.health.works(Part::Store);
+    let few = record.spec.few_workers().map(str::to_owned);
+    let notes = best::unjudged(&record.spec, service.parts.host.as_ref()).into_iter().chain(few).collect();
+    let summary = start_run(service, record, aggregator)?;
+    service.parts.access.note(noted(peer, Action::Submitted, summary.id.as_str()));
+    Ok(RunSummary { notes, ..summary })
+}
 
-    /// Lets a failed run go on after its last committed round.
-    pub(super) async fn revive(&self, peer: &Peer, run: &RunHandle) -> Result<RunSummary, Status> {
-        let _one_at_a_time = self.submission.lock().await;
-        self.check_place(run)?;
-        self.check_room()?;
-        let revived = run.ask(|reply| Command::Revive { reply }).await.ok_or_else(draining)?;
-        let summary =
-            revived.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
-        self.parts.access.note(noted(peer, Action::Resumed, summary.id.as_str()));
-        Ok(summary)
-    }
+/// Lets a failed run go on after its last committed round.
+pub(super) async fn revive(service: &Service, peer: &Peer, run: &RunHandle) -> Result<RunSummary, Status> {
+    let _one_at_a_time = service.submission.lock().await;
+    check_place(service.fleet(), run)?;
+    check_room(&service.parts)?;
+    let revived = run.ask(|reply| Command::Revive { reply }).await.ok_or_else(draining)?;
+    let summary = revived.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
+    service.parts.access.note(noted(peer, Action::Resumed, summary.id.as_str()));
+    Ok(summary)
+}
 
-    /// Gives a finished run more rounds.
-    pub(super) async fn extend(
-        &self,
-        peer: &Peer,
-        request: &v1::ExtendRunRequest,
-    ) -> Result<RunSummary, Status> {
-        let run = self.run(&request.run)?;
-        let rounds = request.rounds;
-        let _one_at_a_time = self.submission.lock().await;
-        self.check_place(&run)?;
-        self.check_room()?;
-        let extended = run.ask(|reply| Command::Extend { rounds, reply }).await.ok_or_else(draining)?;
-        let summary =
-            extended.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
-        let subject = format!("{}: {rounds} more rounds", summary.id);
-        self.parts.access.note(noted(peer, Action::Extended, subject));
-        Ok(summary)
-    }
+/// Gives a finished run more rounds.
+pub(super) async fn extend(
+    service: &Service,
+    peer: &Peer,
+    request: &v1::ExtendRunRequest,
+) -> Result<RunSummary, Status> {
+    let run = find_run(service.fleet(), &request.run)?;
+    let rounds = request.rounds;
+    let _one_at_a_time = service.submission.lock().await;
+    check_place(service.fleet(), &run)?;
+    check_room(&service.parts)?;
+    let extended = run.ask(|reply| Command::Extend { rounds, reply }).await.ok_or_else(draining)?;
+    let summary =
+        extended.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
+    let subject = format!("{}: {rounds} more rounds", summary.id);
+    service.parts.access.note(noted(peer, Action::Extended, subject));
+    Ok(summary)
+}
 
-    /// Lets health tell that runs cannot be stored, until the disk has more room.
-    pub(super) fn note_full_disk(&self, status: &Status) {
-        let health = &self.parts.health;
-        let is_full = NO_ROOM.iter().any(|error| status.message().contains(error));
-        if !is_full || !health.is_working(Part::Store) {
-            return;
-        }
-        health.failed(Part::Store, status.message());
-        let waiting =
-            disk::wait_for_room(Arc::clone(&self.parts.store), health.clone(), self.parts.stop.clone());
-        self.tasks.spawn(waiting);
+/// Lets health tell that runs cannot be stored, until the disk has more room.
+pub(super) fn note_full_disk(service: &Service, status: &Status) {
+    let health = &service.parts.health;
+    let is_full = NO_ROOM.iter().any(|error| status.message().contains(error));
+    if !is_full || !health.is_working(Part::Store) {
+        return;
     }
+    health.failed(Part::Store, status.message());
+    let waiting =
+        disk::wait_for_room(Arc::clone(&service.parts.store), health.clone(), service.parts.stop.clone());
+    service.tasks.spawn(waiting);
+}
 
-    /// Refuses another active run beyond the operator's limit.
-    pub(super) fn check_room(&self) -> Result<(), Status> {
-        let active = self.fleet().runs().iter().filter(|run| !run.log.borrow().1).count();
-        if active < self.parts.config.runs_max {
-            return Ok(());
-        }
-        let detail =
-            format!("{active} runs are active, the operator's limit; cancel one or raise `runs_max`");
-        Err(ErrorCode::Limit.status(detail))
+/// Refuses another active run beyond the operator's limit.
+pub(super) fn check_room(parts: &RunContext) -> Result<(), Status> {
+    let active = parts.fleet.runs().iter().filter(|run| !run.log.borrow().1).count();
+    if active < parts.config.runs_max {
+        return Ok(());
     }
+    let detail = format!("{active} runs are active, the operator's limit; cancel one or raise `runs_max`");
+    Err(ErrorCode::Limit.status(detail))
+}
 
-    /// Finds the model and writes its vectors. On a blocking thread.
-    pub(super) fn prepare(&self, mut spec: RunSpec, first: First) -> Result<Prepared, Status> {
-        if let First::Run(run) = &first
-            && spec.asks_for_schema()
-        {
-            // Its inputs mean what they meant there.
-            spec.data.schema.clone_from(&self.run(run)?.shared.spec.data.schema);
-        }
-        best::check(&spec, self.parts.host.as_ref())?;
-        server_step::check(&spec, self.parts.host.as_ref())?;
-        let is_given = !matches!(first, First::Own);
-        let origin = if let First::Run(run) = &first { Some(self.run(run)?.shared.id.clone()) } else { None };
-        let first = self.first_model(&spec, first)?;
-        let algorithm = spec.algorithm.make().map_err(wrong)?;
-        let length = first.as_ref().map_or(0, |first| first.weights.len());
-        memory::check_room(length, &spec, &self.parts.config)
-            .map_err(|error| ErrorCode::Limit.status(error.to_string()))?;
-        let aggregator = PrivateAggregator::of(&spec, algorithm.as_ref(), length).map_err(wrong)?;
-        let privacy = aggregator.as_ref().map(|aggregator| self.promise(aggregator, &spec)).transpose()?;
-        let number = self.parts.store.next_number().map_err(store_failed)?;
-        let mut record = RunRecord { privacy, is_given, ..RunRecord::accepted(number, spec) };
-        record.history.origin = origin;
-        if let Some(first) = first {
-            self.parts.store.begin(&mut record, first).map_err(|error| match error {
-                BeginError::Spec(error) => wrong(error),
-                BeginError::Store(error) => store_failed(error),
-            })?;
-        }
-        Ok((record, aggregator.map(Arc::new)))
+/// Finds the model and writes its vectors. On a blocking thread.
+pub(super) fn prepare(service: &Service, mut spec: RunSpec, first: First) -> Result<Prepared, Status> {
+    if let First::Run(run) = &first
+        && spec.asks_for_schema()
+    {
+        // Its inputs mean what they meant there.
+        spec.data.schema.clone_from(&find_run(service.fleet(), run)?.shared.spec.data.schema);
     }
+    best::check(&spec, service.parts.host.as_ref())?;
+    server_step::check(&spec, service.parts.host.as_ref())?;
+    let is_given = !matches!(first, First::Own);
+    let origin = if let First::Run(run) = &first {
+        Some(find_run(service.fleet(), run)?.shared.id.clone())
+    } else {
+        None
+    };
+    let first = first_model(service, &spec, first)?;
+    let algorithm = spec.algorithm.make().map_err(wrong)?;
+    let length = first.as_ref().map_or(0, |first| first.weights.len());
+    memory::check_room(length, &spec, &service.parts.config)
+        .map_err(|error| ErrorCode::Limit.status(error.to_string()))?;
+    let aggregator = PrivateAggregator::of(&spec, algorithm.as_ref(), length).map_err(wrong)?;
+    let privacy =
+        aggregator.as_ref().map(|aggregator| promise(&service.parts, aggregator, &spec)).transpose()?;
+    let number = service.parts.store.next_number().map_err(store_failed)?;
+    let mut record = RunRecord { privacy, is_given, ..RunRecord::accepted(number, spec) };
+    record.history.origin = origin;
+    if let Some(first) = first {
+        begin_run(service.parts.store.blobs(), &mut record, first).map_err(|error| match error {
+            BeginError::Spec(error) => wrong(error),
+            BeginError::Store(error) => store_failed(error),
+        })?;
+    }
+    Ok((record, aggregator.map(Arc::new)))
+}
 
-    /// Sets the task of a stored run going.
-    pub(crate) fn restart_run(&self, record: RunRecord) -> Result<RunSummary, Status> {
-        let algorithm = record.spec.make_algorithm().map_err(wrong)?;
-        let aggregator =
-            PrivateAggregator::of(&record.spec, algorithm.as_ref(), record.length as usize).map_err(wrong)?;
-        self.start_run(record, aggregator.map(Arc::new))
-    }
+/// Sets the task of a stored run going.
+pub(crate) fn restart_run(service: &Service, record: RunRecord) -> Result<RunSummary, Status> {
+    let algorithm = record.spec.make_algorithm().map_err(wrong)?;
+    let aggregator =
+        PrivateAggregator::of(&record.spec, algorithm.as_ref(), record.length as usize).map_err(wrong)?;
+    start_run(service, record, aggregator.map(Arc::new))
+}
 
-    pub(super) fn start_run(
-        &self,
-        record: RunRecord,
-        aggregator: Option<Arc<PrivateAggregator>>,
-    ) -> Result<RunSummary, Status> {
-        let (id, vectors, replaced) = (record.id.clone(), record.digests(), record.history.replaces.clone());
-        let (actor, handle) = Actor::new(self.parts.clone(), record, aggregator)
-            .map_err(|error| ErrorCode::Spec.status(error.to_string()))?;
-        let summary = handle.summary.borrow().clone();
-        self.fleet().add_run(handle.clone());
-        self.fleet().keep_vectors(&id, vectors);
-        self.tasks.spawn(actor.run());
-        if let Some(replaced) = replaced {
-            self.tasks.spawn(self.clone().take_place(handle, replaced));
-        }
-        Ok(summary)
+pub(super) fn start_run(
+    service: &Service,
+    record: RunRecord,
+    aggregator: Option<Arc<PrivateAggregator>>,
+) -> Result<RunSummary, Status> {
+    let (id, vectors, replaced) = (record.id.clone(), record.digests(), record.history.replaces.clone());
+    let (actor, handle) = Actor::new(service.parts.clone(), record, aggregator)
+        .map_err(|error| ErrorCode::Spec.status(error.to_string()))?;
+    let summary = handle.summary.borrow().clone();
+    service.fleet().add_run(handle.clone());
+    service.fleet().keep_vectors(&id, vectors);
+    service.tasks.spawn(actor.run());
+    if let Some(replaced) = replaced {
+        service.tasks.spawn(take_place(service.parts.clone(), handle, replaced));
     }
+    Ok(summary)
 }

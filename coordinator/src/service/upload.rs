@@ -1,7 +1,7 @@
 //! Receiving an update: offer, place, chunks, vetting, fold, verdict. One function per step, each of
 //! which can end in a named reason.
 
-use super::{Service, masked, sum};
+use super::{Service, masked, sum, weights::take_first};
 use crate::{
     access::speaks_for,
     machine::{Decision, Event, Facts, Refusal},
@@ -127,7 +127,7 @@ async fn answer(
         return relay.pass_on(header, inbound, replies).await;
     }
     if header.model.is_some() {
-        return service.take_first(header, inbound, replies).await;
+        return take_first(service, header, inbound, replies).await;
     }
     let decision = match service.fleet().run(&header.run) {
         None => Some(Decision::reject(RejectReason::UnknownRun, "no such run on this coordinator")),

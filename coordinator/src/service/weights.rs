@@ -20,7 +20,7 @@ use proto::{
 };
 use std::{
     pin::pin,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 use tokio::{
@@ -173,100 +173,98 @@ pub(super) fn verdict(outcome: Result<Outcome, Refusal>) -> UploadReply {
     UploadReply { body: Some(Reply::Verdict(verdict)) }
 }
 
-impl Service {
-    /// Serves an operator's offer to its verdict.
-    pub(super) async fn take_offer(
-        self,
-        mut inbound: impl Stream<Item = Result<UploadRequest, Status>> + Unpin,
-        replies: Replies,
-    ) {
-        let first = timeout(limits::STALL, inbound.next()).await;
-        if let Ok(Some(Err(status))) = first {
-            return drop(replies.send(Err(status)).await);
-        }
-        let Ok(Some(Ok(UploadRequest { body: Some(Sent::Header(header)) }))) = first else {
-            let status = ErrorCode::Malformed.status("the first message of an offer must be its header");
-            return drop(replies.send(Err(status)).await);
-        };
-        let digest = Digest::from_bytes(&header.digest).ok();
-        let outcome = if digest.is_some_and(|digest| self.arrivals.holds(digest)) {
-            Ok(Outcome::Duplicate)
-        } else {
-            match self.arrivals.receive(&header, &mut inbound, &replies).await {
-                Ok(None) => return,
-                Ok(Some(model)) => {
-                    self.arrivals.keep(digest.expect("it was read before"), model);
-                    self.drop_later();
-                    Ok(Outcome::Applied)
-                }
-                Err(refusal) => Err(refusal),
+/// Serves an operator's offer to its verdict.
+pub(super) async fn take_offer(
+    service: &Service,
+    mut inbound: impl Stream<Item = Result<UploadRequest, Status>> + Unpin,
+    replies: Replies,
+) {
+    let first = timeout(limits::STALL, inbound.next()).await;
+    if let Ok(Some(Err(status))) = first {
+        return drop(replies.send(Err(status)).await);
+    }
+    let Ok(Some(Ok(UploadRequest { body: Some(Sent::Header(header)) }))) = first else {
+        let status = ErrorCode::Malformed.status("the first message of an offer must be its header");
+        return drop(replies.send(Err(status)).await);
+    };
+    let digest = Digest::from_bytes(&header.digest).ok();
+    let outcome = if digest.is_some_and(|digest| service.arrivals.holds(digest)) {
+        Ok(Outcome::Duplicate)
+    } else {
+        match service.arrivals.receive(&header, &mut inbound, &replies).await {
+            Ok(None) => return,
+            Ok(Some(model)) => {
+                service.arrivals.keep(digest.expect("it was read before"), model);
+                drop_later(service);
+                Ok(Outcome::Applied)
             }
-        };
+            Err(refusal) => Err(refusal),
+        }
+    };
+    let _ = replies.send(Ok(verdict(outcome))).await;
+}
+
+/// Serves a worker that was asked for a run's model to its verdict.
+pub(super) async fn take_first(
+    service: &Service,
+    header: &UploadHeader,
+    inbound: Messages<UploadRequest>,
+    replies: Replies,
+) {
+    let next = async |mut inbound: Messages<UploadRequest>| {
+        let message = inbound.message().await.transpose()?;
+        Some((message, inbound))
+    };
+    let mut inbound = pin!(stream::unfold(inbound, next));
+    let stop = service.parts.stop.clone();
+    let outcome = tokio::select! {
+        biased;
+        () = stop.cancelled() => None,
+        outcome = first_of(service, header, &mut inbound, &replies) => outcome,
+    };
+    if let Some(outcome) = outcome {
         let _ = replies.send(Ok(verdict(outcome))).await;
     }
+}
 
-    /// Serves a worker that was asked for a run's model to its verdict.
-    pub(super) async fn take_first(
-        &self,
-        header: &UploadHeader,
-        inbound: Messages<UploadRequest>,
-        replies: Replies,
-    ) {
-        let next = async |mut inbound: Messages<UploadRequest>| {
-            let message = inbound.message().await.transpose()?;
-            Some((message, inbound))
-        };
-        let mut inbound = pin!(stream::unfold(inbound, next));
-        let stop = self.parts.stop.clone();
-        let outcome = tokio::select! {
+/// `None` when the stream or the store broke: the worker offers it again.
+async fn first_of(
+    service: &Service,
+    header: &UploadHeader,
+    inbound: &mut (impl Stream<Item = Result<UploadRequest, Status>> + Unpin),
+    replies: &Replies,
+) -> Option<Result<Outcome, Refusal>> {
+    let Some(run) = service.fleet().run(&header.run) else {
+        return Some(Err(Refusal::new(RejectReason::UnknownRun, "no such run on this coordinator")));
+    };
+    if run.shared.has_model() {
+        return Some(Ok(Outcome::Duplicate));
+    }
+    let worker = header.worker.clone();
+    let asked = run.ask(|reply| Command::Offer { worker, round: 0, reply }).await?;
+    if let Decision::Reject(refusal) = asked {
+        return Some(Err(refusal));
+    }
+    let model = match service.arrivals.receive(header, inbound, replies).await {
+        Ok(model) => Box::new(model?),
+        Err(refusal) => return Some(Err(refusal)),
+    };
+    let worker = header.worker.clone();
+    match run.ask(|reply| Command::Begin { worker, model, reply }).await? {
+        Decision::Accept => Some(Ok(Outcome::Applied)),
+        Decision::Duplicate => Some(Ok(Outcome::Duplicate)),
+        Decision::Reject(refusal) => Some(Err(refusal)),
+    }
+}
+
+/// Looks again when what has arrived is no longer kept.
+fn drop_later(service: &Service) {
+    let (stop, arrivals) = (service.parts.stop.clone(), Arc::clone(&service.arrivals));
+    service.tasks.spawn(async move {
+        tokio::select! {
             biased;
-            () = stop.cancelled() => None,
-            outcome = self.first_of(header, &mut inbound, &replies) => outcome,
-        };
-        if let Some(outcome) = outcome {
-            let _ = replies.send(Ok(verdict(outcome))).await;
+            () = stop.cancelled() => {}
+            () = tokio::time::sleep(KEPT) => drop(arrivals.waiting()),
         }
-    }
-
-    /// `None` when the stream or the store broke: the worker offers it again.
-    async fn first_of(
-        &self,
-        header: &UploadHeader,
-        inbound: &mut (impl Stream<Item = Result<UploadRequest, Status>> + Unpin),
-        replies: &Replies,
-    ) -> Option<Result<Outcome, Refusal>> {
-        let Some(run) = self.fleet().run(&header.run) else {
-            return Some(Err(Refusal::new(RejectReason::UnknownRun, "no such run on this coordinator")));
-        };
-        if run.shared.has_model() {
-            return Some(Ok(Outcome::Duplicate));
-        }
-        let worker = header.worker.clone();
-        let asked = run.ask(|reply| Command::Offer { worker, round: 0, reply }).await?;
-        if let Decision::Reject(refusal) = asked {
-            return Some(Err(refusal));
-        }
-        let model = match self.arrivals.receive(header, inbound, replies).await {
-            Ok(model) => Box::new(model?),
-            Err(refusal) => return Some(Err(refusal)),
-        };
-        let worker = header.worker.clone();
-        match run.ask(|reply| Command::Begin { worker, model, reply }).await? {
-            Decision::Accept => Some(Ok(Outcome::Applied)),
-            Decision::Duplicate => Some(Ok(Outcome::Duplicate)),
-            Decision::Reject(refusal) => Some(Err(refusal)),
-        }
-    }
-
-    /// Looks again when what has arrived is no longer kept.
-    fn drop_later(&self) {
-        let service = self.clone();
-        self.tasks.spawn(async move {
-            tokio::select! {
-                biased;
-                () = service.parts.stop.cancelled() => {}
-                () = tokio::time::sleep(KEPT) => drop(service.arrivals.waiting()),
-            }
-        });
-    }
+    });
 }

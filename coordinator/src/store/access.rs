@@ -1,7 +1,7 @@
 //! The durable side of who may speak: tokens, holders, revocations, and the audit log, changed together
 //! in one transaction.
 
-use super::{Store, StoreError, backup::Copying, decode, encode};
+use super::{StoreError, backup::Copying, decode, encode, handle::Handle};
 use crate::access::audit::{self, Entry, Note};
 use identity::{Role, Serial};
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
@@ -214,9 +214,15 @@ pub(super) fn tables(transaction: &WriteTransaction) -> Result<AccessTables<'_>,
     })
 }
 
-impl Store {
+/// The part of the store that says who may speak, and keeps the audit log.
+#[derive(Debug)]
+pub struct AccessStore<'a> {
+    pub(super) database: &'a Handle,
+}
+
+impl AccessStore<'_> {
     /// Changes what the tables hold, durably and as one; not at all if `change` fails.
-    pub fn change_access<T, E: From<StoreError>>(
+    pub fn change<T, E: From<StoreError>>(
         &self,
         change: impl FnOnce(&mut AccessTables<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
@@ -228,7 +234,7 @@ impl Store {
 
     /// Appends one line to the audit log.
     pub fn note(&self, note: Note, time_ms: u64) -> Result<(), StoreError> {
-        self.change_access(|tables| tables.note(note, time_ms))
+        self.change(|tables| tables.note(note, time_ms))
     }
 
     /// Revoked holders, each with the time of issue up to which its certificates are refused.
@@ -285,7 +291,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::audit::Action;
+    use crate::{access::audit::Action, store::Store};
 
     fn worker(name: &str) -> Holder {
         Holder { role: Role::Worker, name: name.to_owned() }
@@ -307,13 +313,13 @@ mod tests {
         let record = HolderRecord { key: "k".into(), serial: Serial("01".into()), issued: 5, not_after: 99 };
         {
             let store = Store::open(folder.path()).unwrap();
-            let failed: Result<(), StoreError> = store.change_access(|tables| {
+            let failed: Result<(), StoreError> = store.access().change(|tables| {
                 tables.put_token("t0", &token)?;
                 Err(StoreError::Record { what: "x".into(), detail: "y".into() })
             });
             failed.unwrap_err();
-            assert!(store.tokens().unwrap().is_empty());
-            let changed: Result<(), StoreError> = store.change_access(|tables| {
+            assert!(store.access().tokens().unwrap().is_empty());
+            let changed: Result<(), StoreError> = store.access().change(|tables| {
                 tables.put_token("t1", &token)?;
                 tables.put_holder(&worker("w"), &record)?;
                 tables.revoke(&worker("v"), 7)?;
@@ -322,12 +328,12 @@ mod tests {
             changed.unwrap();
         }
         let store = Store::open(folder.path()).unwrap();
-        assert_eq!(store.tokens().unwrap(), BTreeMap::from([("t1".to_owned(), token)]));
-        assert_eq!(store.holders().unwrap(), BTreeMap::from([(worker("w"), record)]));
-        assert_eq!(store.revoked().unwrap(), BTreeMap::from([(worker("v"), 7)]));
-        let dropped: Result<(), StoreError> = store.change_access(|tables| tables.drop_tokens(11));
+        assert_eq!(store.access().tokens().unwrap(), BTreeMap::from([("t1".to_owned(), token)]));
+        assert_eq!(store.access().holders().unwrap(), BTreeMap::from([(worker("w"), record)]));
+        assert_eq!(store.access().revoked().unwrap(), BTreeMap::from([(worker("v"), 7)]));
+        let dropped: Result<(), StoreError> = store.access().change(|tables| tables.drop_tokens(11));
         dropped.unwrap();
-        assert!(store.tokens().unwrap().is_empty());
+        assert!(store.access().tokens().unwrap().is_empty());
     }
 
     #[test]
@@ -347,9 +353,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
         for (time, subject) in [(5, "a"), (6, "b"), (7, "c")] {
-            store.note(Note::own(Action::Released, subject).with_outcome("ok"), time).unwrap();
+            store.access().note(Note::own(Action::Released, subject).with_outcome("ok"), time).unwrap();
         }
-        let lines = store.audit(0, 10).unwrap();
+        let lines = store.access().audit(0, 10).unwrap();
         let entries: Vec<Entry> = lines.iter().map(|(_, body)| serde_json::from_str(body).unwrap()).collect();
         assert_eq!(lines.iter().map(|(sequence, _)| *sequence).collect::<Vec<_>>(), [0, 1, 2]);
         assert_eq!(entries[0].previous, "");
@@ -357,6 +363,6 @@ mod tests {
             assert_eq!(after.previous, audit::digest(&before.1));
         }
         assert_eq!((entries[2].subject.as_str(), entries[2].time_ms), ("c", 7));
-        assert_eq!(store.audit(2, 10).unwrap().len(), 1);
+        assert_eq!(store.access().audit(2, 10).unwrap().len(), 1);
     }
 }

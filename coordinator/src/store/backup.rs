@@ -26,35 +26,33 @@ impl std::fmt::Debug for Snapshot {
     }
 }
 
-impl Store {
+/// Takes the time at which a store was copied, if it is a copy that was never opened.
+///
+/// # Errors
+/// If the database fails.
+pub fn take_copied(store: &Store) -> Result<Option<u64>, StoreError> {
+    let transaction = store.database.begin_write()?;
+    let copied = transaction.open_table(META)?.remove(COPIED)?.map(|at| at.value());
+    transaction.commit()?;
+    Ok(copied)
+}
+
+impl Snapshot {
     /// The store as it is.
     ///
     /// # Errors
     /// If the database fails.
-    pub fn snapshot(&self) -> Result<Snapshot, StoreError> {
-        let transaction = self.database.begin_read()?;
+    pub fn of(store: &Store) -> Result<Self, StoreError> {
+        let transaction = store.database.begin_read()?;
         let (mut vectors, mut runs) = (BTreeSet::new(), 0);
         for row in transaction.open_table(RUNS)?.iter()? {
             let (id, bytes) = row?;
             vectors.extend(decode::<RunRecord>(id.value(), bytes.value())?.digests());
             runs += 1;
         }
-        Ok(Snapshot { transaction, vectors, runs })
+        Ok(Self { transaction, vectors, runs })
     }
 
-    /// Takes the time at which this store was copied, if it is a copy that was never opened.
-    ///
-    /// # Errors
-    /// If the database fails.
-    pub fn take_copied(&self) -> Result<Option<u64>, StoreError> {
-        let transaction = self.database.begin_write()?;
-        let copied = transaction.open_table(META)?.remove(COPIED)?.map(|at| at.value());
-        transaction.commit()?;
-        Ok(copied)
-    }
-}
-
-impl Snapshot {
     /// Writes the database to a new file.
     ///
     /// # Errors
@@ -116,14 +114,14 @@ mod tests {
         std::fs::create_dir(&copy).unwrap();
         let store = Store::open(&source).unwrap();
         store.set_quarantine("w", true).unwrap();
-        store.note(Note::own(Action::Released, "x"), 5).unwrap();
-        let snapshot = store.snapshot().unwrap();
+        store.access().note(Note::own(Action::Released, "x"), 5).unwrap();
+        let snapshot = Snapshot::of(&store).unwrap();
         store.set_quarantine("later", true).unwrap();
         snapshot.write(&copy.join("starling.redb"), 7).unwrap();
         let copied = Store::open(&copy).unwrap();
         assert_eq!(copied.quarantined().unwrap(), BTreeSet::from(["w".to_owned()]));
-        assert_eq!(copied.audit(0, 9).unwrap(), store.audit(0, 9).unwrap());
-        assert_eq!([copied.take_copied().unwrap(), copied.take_copied().unwrap()], [Some(7), None]);
-        assert_eq!(store.take_copied().unwrap(), None);
+        assert_eq!(copied.access().audit(0, 9).unwrap(), store.access().audit(0, 9).unwrap());
+        assert_eq!([take_copied(&copied).unwrap(), take_copied(&copied).unwrap()], [Some(7), None]);
+        assert_eq!(take_copied(&store).unwrap(), None);
     }
 }

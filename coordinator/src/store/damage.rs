@@ -1,6 +1,6 @@
 //! Runs whose vectors are missing or damaged: they fail, and all others go on.
 
-use super::{RunRecord, Store, StoreError, Stored, StoredEvent};
+use super::{Blobs, RunRecord, Store, StoreError, Stored, StoredEvent};
 use proto::event::RunEvent;
 
 /// Beginning of the reason of a run that failed because a file of its was missing or damaged: nothing was released
@@ -12,35 +12,33 @@ pub(crate) fn is_damage(reason: &str) -> bool {
     reason.starts_with(DAMAGED)
 }
 
-impl Store {
-    /// Whether every vector that a run needs is there, and whole.
-    ///
-    /// # Errors
-    /// Names the first one that is not.
-    pub fn verify(&self, run: &RunRecord) -> Result<(), StoreError> {
-        run.digests().into_iter().try_for_each(|digest| self.blobs.verify(digest))
-    }
+/// Whether every vector that a run needs is there, and whole.
+///
+/// # Errors
+/// Names the first one that is not.
+pub(crate) fn verify_vectors(blobs: &Blobs, run: &RunRecord) -> Result<(), StoreError> {
+    run.digests().into_iter().try_for_each(|digest| blobs.verify(digest))
+}
 
-    /// Every run, in order of submission. One that was not over and has lost a vector has failed: it can go on once
-    /// the file is back.
-    ///
-    /// # Errors
-    /// If the database fails.
-    pub fn sound_runs(&self, now_ms: u64) -> Result<Vec<RunRecord>, StoreError> {
-        let mut runs = self.runs()?;
-        for run in &mut runs {
-            if !matches!(run.state, Stored::Active {} | Stored::Paused {}) {
-                continue;
-            }
-            let Err(error) = self.verify(run) else { continue };
-            let reason =
-                format!("{DAMAGED}{error}; `starling run resume {}` goes on once it is restored", run.id);
-            tracing::error!(run = run.id, reason, "the run has failed");
-            run.state = Stored::Failed { reason: reason.clone() };
-            let sequence = self.next_sequence(&run.id)?;
-            let failed = StoredEvent { sequence, time_ms: now_ms, event: RunEvent::Failed { reason } };
-            self.save(run, &[failed], None)?;
+/// Every run, in order of submission. One that was not over and has lost a vector has failed: it can go on once
+/// the file is back.
+///
+/// # Errors
+/// If the database fails.
+pub(crate) fn sound_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, StoreError> {
+    let mut runs = store.runs()?;
+    for run in &mut runs {
+        if !matches!(run.state, Stored::Active {} | Stored::Paused {}) {
+            continue;
         }
-        Ok(runs)
+        let Err(error) = verify_vectors(store.blobs(), run) else { continue };
+        let reason =
+            format!("{DAMAGED}{error}; `starling run resume {}` goes on once it is restored", run.id);
+        tracing::error!(run = run.id, reason, "the run has failed");
+        run.state = Stored::Failed { reason: reason.clone() };
+        let sequence = store.next_sequence(&run.id)?;
+        let failed = StoredEvent { sequence, time_ms: now_ms, event: RunEvent::Failed { reason } };
+        store.save(run, &[failed], None)?;
     }
+    Ok(runs)
 }

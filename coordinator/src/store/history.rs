@@ -1,8 +1,7 @@
 //! The part of a run's record that lets it be trained again without one of its workers: when each worker first counted,
 //! older server vectors, who has shaped the beginning, and which run takes the place of which.
 
-use super::{RunRecord, Store, StoreError, access};
-use crate::access::audit::Note;
+use super::RunRecord;
 use algorithms::MODEL;
 use proto::{digest::Digest, model::BUFFERS};
 use serde::{Deserialize, Serialize};
@@ -139,21 +138,5 @@ impl RunRecord {
         self.selected.models.clear();
         self.history.kept.clear();
         (self.ongoing, self.file, self.opening) = (None, None, None);
-    }
-}
-
-impl Store {
-    /// Makes a run's record durable together with a line of the audit log.
-    ///
-    /// # Errors
-    /// If the store fails; then nothing was written.
-    pub(crate) fn save_noted(
-        &self,
-        record: &RunRecord,
-        events: &[super::StoredEvent],
-        note: Note,
-        time_ms: u64,
-    ) -> Result<(), StoreError> {
-        self.save_with(record, events, None, |transaction| access::tables(transaction)?.note(note, time_ms))
     }
 }

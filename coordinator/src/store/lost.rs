@@ -92,43 +92,41 @@ pub fn pay_missing(
     journal.release(&label, round, Event { count, ..event.clone() })
 }
 
-impl Store {
-    /// Compares what a worker has heard with what is here. `None`: nothing is missing, or it was noted before.
-    ///
-    /// # Errors
-    /// If the store fails; then nothing was written.
-    pub fn find_lost(&self, heard: &Heard) -> Result<Option<Lost>, StoreError> {
-        let Heard { run, payments, .. } = heard;
-        let journal = match payments {
-            Some([payment, _]) => self.journal(&payment.dataset)?,
-            None => None,
-        };
-        let mut ledgers = self.ledgers();
-        let transaction = self.database.begin_write()?;
-        let record = match transaction.open_table(RUNS)?.get(run.as_str())? {
-            Some(bytes) => Some(decode::<RunRecord>(run, bytes.value())?),
-            None => None,
-        };
-        let known = record.as_ref().map(|record| record.round);
-        // Without rounds, a worker hears that its update counts before the version with it is committed.
-        let told = record.map(|record| record.round + u64::from(record.spec.asynchronous.is_some()));
-        let Some(missing) = note(&transaction, heard, told, self.begun.get(run).copied().or(known))? else {
-            return Ok(None);
-        };
-        skip_number(&transaction, run)?;
-        let known_journal = payments.as_ref().and_then(|[payment, _]| ledgers.get(&payment.dataset).cloned());
-        let payments = payments.as_ref().map(|payments| (payments, known_journal.or(journal)));
-        let paid = payments.and_then(|(payments, journal)| pay(journal, payments, heard, known, missing));
-        if let Some((journal, lines)) = &paid {
-            ledger::append(&transaction, journal.dataset(), lines)?;
-        }
-        transaction.commit()?;
-        let lost = Lost { known, paid: paid.is_some() };
-        if let Some((journal, _)) = paid {
-            ledgers.insert(journal.dataset().to_owned(), Arc::new(journal));
-        }
-        Ok(Some(lost))
+/// Compares what a worker has heard with what is here. `None`: nothing is missing, or it was noted before.
+///
+/// # Errors
+/// If the store fails; then nothing was written.
+pub fn find_lost(store: &Store, heard: &Heard) -> Result<Option<Lost>, StoreError> {
+    let Heard { run, payments, .. } = heard;
+    let journal = match payments {
+        Some([payment, _]) => store.journal(&payment.dataset)?,
+        None => None,
+    };
+    let mut ledgers = store.ledgers();
+    let transaction = store.database.begin_write()?;
+    let record = match transaction.open_table(RUNS)?.get(run.as_str())? {
+        Some(bytes) => Some(decode::<RunRecord>(run, bytes.value())?),
+        None => None,
+    };
+    let known = record.as_ref().map(|record| record.round);
+    // Without rounds, a worker hears that its update counts before the version with it is committed.
+    let told = record.map(|record| record.round + u64::from(record.spec.asynchronous.is_some()));
+    let Some(missing) = note(&transaction, heard, told, store.begun.get(run).copied().or(known))? else {
+        return Ok(None);
+    };
+    skip_number(&transaction, run)?;
+    let known_journal = payments.as_ref().and_then(|[payment, _]| ledgers.get(&payment.dataset).cloned());
+    let payments = payments.as_ref().map(|payments| (payments, known_journal.or(journal)));
+    let paid = payments.and_then(|(payments, journal)| pay(journal, payments, heard, known, missing));
+    if let Some((journal, lines)) = &paid {
+        ledger::append(&transaction, journal.dataset(), lines)?;
     }
+    transaction.commit()?;
+    let lost = Lost { known, paid: paid.is_some() };
+    if let Some((journal, _)) = paid {
+        ledgers.insert(journal.dataset().to_owned(), Arc::new(journal));
+    }
+    Ok(Some(lost))
 }
 
 /// Notes up to which round a run is missing, and gives how many rounds that adds.
@@ -185,7 +183,7 @@ fn pay(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::record;
+    use crate::store::{Snapshot, tests::record};
     use privacy::{Adjacency, Mechanism, NoiseMultiplier, Sampling, Unit};
 
     fn payment(round: u64) -> Payment {
@@ -219,7 +217,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
         store.save(&RunRecord { round: 4, ..record("a-1", 1) }, &[], None).unwrap();
-        let find = |store: &Store, run: &str, rounds| store.find_lost(&heard(run, rounds)).unwrap();
+        let find = |store: &Store, run: &str, rounds| find_lost(store, &heard(run, rounds)).unwrap();
         assert_eq!(find(&store, "a-1", 4), None, "nothing is missing");
         assert_eq!(find(&store, "a-1", 6), Some(Lost { known: Some(4), paid: true }));
         assert_eq!(
@@ -243,7 +241,7 @@ mod tests {
         let mut run = RunRecord { round: 4, ..record("a-1", 1) };
         run.spec.asynchronous = Some(serde_json::from_str(r#"{"kind":"fedasync"}"#).unwrap());
         store.save(&run, &[], None).unwrap();
-        let find = |rounds| store.find_lost(&Heard { payments: None, ..heard("a-1", rounds) }).unwrap();
+        let find = |rounds| find_lost(&store, &Heard { payments: None, ..heard("a-1", rounds) }).unwrap();
         assert_eq!([find(5), find(6)], [None, Some(Lost { known: Some(4), paid: false })]);
     }
 
@@ -267,7 +265,7 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(|name| folder.path().join(name));
         let store = Store::open(&a).unwrap();
         std::fs::create_dir(&b).unwrap();
-        store.snapshot().unwrap().write(&b.join("starling.redb"), 1).unwrap();
+        Snapshot::of(&store).unwrap().write(&b.join("starling.redb"), 1).unwrap();
         assert_eq!(Store::open(&b).unwrap().history(), store.history());
         assert_ne!(Store::open(&c).unwrap().history(), store.history());
     }

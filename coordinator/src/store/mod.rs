@@ -16,7 +16,6 @@ mod handle;
 mod history;
 mod ledger;
 mod lost;
-mod parts;
 mod passes;
 mod pool;
 mod record;
@@ -24,18 +23,20 @@ mod secure;
 mod seen;
 mod selected;
 
-pub use access::{AccessTables, Holder, HolderRecord, TokenRecord};
-pub use backup::Snapshot;
-pub use begin::BeginError;
+pub use access::{AccessStore, AccessTables, Holder, HolderRecord, TokenRecord};
+pub use backup::{Snapshot, take_copied};
+pub use begin::{BeginError, begin_run, newest_model};
 pub use blobs::{Blobs, Reader};
-pub(crate) use damage::is_damage;
+pub(crate) use damage::{is_damage, sound_runs, verify_vectors};
 pub use history::{History, Replaced, ServerState};
 pub use ledger::{Payment, Release};
-pub use lost::{Heard, Lost, missing, pay_missing};
+pub use lost::{Heard, Lost, find_lost, missing, pay_missing};
 pub use record::{ModelFile, RunRecord, Stored, StoredEvent};
 pub use secure::{ClosingState, SecureState};
+pub use seen::{last_seen, set_last_seen};
 pub use selected::Selected;
 
+use crate::access::audit::Note;
 use handle::Handle;
 use proto::{digest::Digest, event::Metrics};
 use redb::{Durability, ReadableTable, TableDefinition, WriteTransaction};
@@ -196,6 +197,11 @@ impl Store {
         &self.blobs
     }
 
+    /// The tables that say who may speak, and the audit log.
+    pub fn access(&self) -> AccessStore<'_> {
+        AccessStore { database: &self.database }
+    }
+
     /// Every run, in order of submission.
     pub fn runs(&self) -> Result<Vec<RunRecord>, StoreError> {
         let table = self.database.begin_read()?.open_table(RUNS)?;
@@ -229,6 +235,20 @@ impl Store {
         metrics: Option<&Metrics>,
     ) -> Result<(), StoreError> {
         self.save_with(record, events, metrics, |_| Ok(()))
+    }
+
+    /// Makes a run's record durable together with a line of the audit log.
+    ///
+    /// # Errors
+    /// If the store fails; then nothing was written.
+    pub(crate) fn save_noted(
+        &self,
+        record: &RunRecord,
+        events: &[StoredEvent],
+        note: Note,
+        time_ms: u64,
+    ) -> Result<(), StoreError> {
+        self.save_with(record, events, None, |transaction| access::tables(transaction)?.note(note, time_ms))
     }
 
     /// Saves as [`Self::save`] does, with more in the same transaction.
@@ -300,6 +320,54 @@ impl Store {
                 decode(run, bytes.value())
             })
             .collect()
+    }
+
+    /// At most `limit` lines of metrics of a run from a round on.
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn metrics_from(&self, run: &str, round: u64, limit: usize) -> Result<Vec<Metrics>, StoreError> {
+        let table = self.database.begin_read()?.open_table(METRICS)?;
+        let rows = table.range((run, round)..=(run, u64::MAX))?.take(limit);
+        rows.map(|row| decode(run, row?.1.value())).collect()
+    }
+
+    /// The last `limit` lines of metrics of a run, in order.
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn last_metrics(&self, run: &str, limit: usize) -> Result<Vec<Metrics>, StoreError> {
+        let table = self.database.begin_read()?.open_table(METRICS)?;
+        let rows = table.range((run, 0)..=(run, u64::MAX))?.rev().take(limit);
+        let mut lines =
+            rows.map(|row| decode(run, row?.1.value())).collect::<Result<Vec<_>, StoreError>>()?;
+        lines.reverse();
+        Ok(lines)
+    }
+
+    /// At most `limit` events of a run from a sequence number on, and no more than the first that makes
+    /// `bytes` full: a cohort of thousands is one event.
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn events_within(
+        &self,
+        run: &str,
+        from: u64,
+        limit: usize,
+        bytes: usize,
+    ) -> Result<Vec<StoredEvent>, StoreError> {
+        let table = self.database.begin_read()?.open_table(EVENTS)?;
+        let (mut events, mut read) = (Vec::new(), 0);
+        for row in table.range((run, from)..=(run, u64::MAX))?.take(limit) {
+            let (_, row) = row?;
+            events.push(decode(run, row.value())?);
+            read += row.value().len();
+            if read >= bytes {
+                break;
+            }
+        }
+        Ok(events)
     }
 
     /// Workers in quarantine.

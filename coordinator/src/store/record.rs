@@ -5,12 +5,12 @@ use crate::{
     machine::{Counted, Machine, Ongoing, Opening, Profile, Restored, needs_profiles},
     private::PrivacyState,
 };
-use algorithms::{Algorithm, Vector, Vectors};
+use algorithms::{Algorithm, MODEL, Vector, Vectors, evaluation::Selection};
 use proto::{
     digest::Digest,
     event::RunEvent,
-    model::FileParts,
-    spec::{RunSpec, SpecError},
+    model::{BUFFERS, FileParts},
+    spec::{ModelSpec, RunSpec, SpecError},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -126,6 +126,46 @@ pub struct ModelFile {
 }
 
 impl RunRecord {
+    /// A run that was accepted and has no model yet. What its file says of the parts of an external model is not
+    /// believed: it may be copied from another run.
+    pub fn accepted(number: u64, mut spec: RunSpec) -> Self {
+        if let ModelSpec::External(model) = &mut spec.model {
+            (model.tensors, model.buffers, model.frozen) = Default::default();
+        }
+        Self {
+            id: format!("{}-{number}", spec.name),
+            number,
+            spec,
+            state: Stored::Active {},
+            tensors: Vec::new(),
+            vectors: BTreeMap::new(),
+            length: 0,
+            lengths: BTreeMap::new(),
+            round: 0,
+            opening: None,
+            members: BTreeSet::new(),
+            population_before: 0,
+            committed: BTreeMap::new(),
+            recalled: BTreeMap::new(),
+            privacy: None,
+            participations: BTreeMap::new(),
+            ongoing: None,
+            versions: BTreeMap::new(),
+            profiles: BTreeMap::new(),
+            file: None,
+            is_given: false,
+            selected: Selected::default(),
+            has_reset_states: false,
+            history: History::default(),
+            secure: None,
+        }
+    }
+
+    /// Whether it is known what is trained.
+    pub fn has_model(&self) -> bool {
+        self.vectors.contains_key(MODEL)
+    }
+
     /// The run's algorithm, told how the model is made.
     pub(crate) fn laid_out(&self) -> Result<Arc<dyn Algorithm>, SpecError> {
         let tensors: Vec<Vec<usize>> = self.tensors.iter().map(|(_, shape)| shape.clone()).collect();
@@ -159,6 +199,23 @@ impl RunRecord {
         self.recalled.retain(|round, _| last.contains(round));
     }
 
+    /// Keeps which workers a round has counted, and what their updates have told.
+    pub(crate) fn count(&mut self, round: u64, counted: &[Counted]) {
+        for counted in counted {
+            self.note_first(&counted.worker, round);
+        }
+        // Without rounds, the machine knows which version each worker was counted for.
+        if self.spec.asynchronous.is_none() {
+            self.committed.extend(counted.iter().map(|counted| (counted.worker.clone(), round)));
+        }
+        if self.spec.privacy.as_ref().is_some_and(|privacy| privacy.participation().is_some()) {
+            for counted in counted {
+                *self.participations.entry(counted.worker.clone()).or_default() += 1;
+            }
+        }
+        self.profile(counted);
+    }
+
     /// Keeps what the counted updates have told of their workers, if the sampler asks for it.
     pub fn profile(&mut self, counted: &[Counted]) {
         if self.spec.cohort.sampler.is_some_and(needs_profiles) {
@@ -168,6 +225,30 @@ impl RunRecord {
             };
             self.profiles.extend(counted.iter().map(of));
         }
+    }
+
+    /// Keeps the model of the round that was just committed until it is known how good it is.
+    pub fn keep_for_judgement(&mut self, round: u64) {
+        if self.spec.evaluation.best.is_some() {
+            let kept = [MODEL, BUFFERS].into_iter();
+            let kept = kept.filter_map(|name| Some((name.to_owned(), *self.vectors.get(name)?)));
+            self.selected.models.insert(round, kept.collect());
+        }
+    }
+
+    /// Takes over what the machine knows now, and forgets models that cannot be the best any more.
+    pub fn judge_by(&mut self, selection: Option<&Selection>) {
+        let Some(selection) = selection else { return };
+        self.selected.selection.clone_from(selection);
+        self.selected.models.retain(|round, _| selection.needs(*round));
+    }
+
+    /// The record with the model of a round that is kept, as if that were the last one; `None`: it is not kept.
+    pub(crate) fn after(&self, round: u64) -> Option<Self> {
+        let kept = self.selected.models.get(&round)?.clone();
+        let mut record = Self { round: round + 1, ..self.clone() };
+        record.vectors.extend(kept);
+        Some(record)
     }
 
     /// Takes over what `machine` must find after a restart. Once `committed`, the buffer of a run without rounds is a
@@ -190,13 +271,13 @@ impl RunRecord {
         let Some(ongoing) = &self.ongoing else { return };
         let used: BTreeSet<u64> =
             ongoing.tasks.values().copied().chain(ongoing.buffer.iter().map(|one| one.version)).collect();
-        self.versions.extend(self.vectors.get(algorithms::MODEL).map(|model| (self.round, *model)));
+        self.versions.extend(self.vectors.get(MODEL).map(|model| (self.round, *model)));
         self.versions.retain(|version, _| used.contains(version));
     }
 
     /// The model that workers of a round train on: the present one, or that of an older version.
     pub fn model_of(&self, round: u64) -> Option<Digest> {
-        let present = || self.vectors.get(algorithms::MODEL).filter(|_| round == self.round);
+        let present = || self.vectors.get(MODEL).filter(|_| round == self.round);
         self.versions.get(&round).or_else(present).copied()
     }
 
@@ -228,6 +309,36 @@ impl RunRecord {
     /// Whether a worker that was counted last in round `committed` begins with an empty client state.
     pub fn begins_anew(&self, committed: Option<u64>) -> bool {
         self.has_reset_states && committed.is_none()
+    }
+
+    /// Takes the keys of the open round's members, in a run with secure aggregation.
+    pub(crate) fn draw_circle(&mut self) {
+        if let Some(secure) = &mut self.secure {
+            secure.draw_circle(self.opening.as_ref());
+        }
+    }
+
+    /// Whether helpers may have opened a sum of the open round. It is paid for, whatever becomes of the round.
+    pub(crate) fn may_be_opened(&self) -> bool {
+        self.secure.as_ref().is_some_and(|secure| secure.is_spent || secure.closing.is_some())
+    }
+
+    /// Forgets the circle and the updates of a round that is over.
+    pub(crate) fn end_secure_round(&mut self) {
+        if let Some(secure) = &mut self.secure {
+            secure.end_round();
+            secure.is_spent = false;
+        }
+    }
+
+    /// Forgets keys and updates of a run that has ended, but not that workers may have taken part in its open round: an
+    /// operator may let the run go on.
+    pub(crate) fn end_secure_run(&mut self) {
+        let Some(secure) = self.secure.take() else { return };
+        // Workers erase their keys, too: a run that goes on draws another circle.
+        self.opening = None;
+        let is_spent = secure.is_spent || !secure.members.is_empty();
+        self.secure = is_spent.then(|| SecureState { is_spent, ..SecureState::default() });
     }
 
     /// Whether the run is over. An operator may still let a failed or a finished one go on.

@@ -1,7 +1,7 @@
 //! Facts of a run with secure aggregation that a crash must not lose: how workers have introduced themselves, who is in the
 //! circle of the open round, and the one set of updates that is being summed up.
 
-use super::RunRecord;
+use crate::machine::Opening;
 use masks::{Introduction, Receipt};
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
@@ -33,43 +33,18 @@ pub struct ClosingState {
     pub receipts: BTreeMap<usize, Receipt>,
 }
 
-impl RunRecord {
-    /// Takes the keys of the open round's members as they are now; they stay as long as the round.
-    pub(crate) fn draw_circle(&mut self) {
-        let Some(secure) = &mut self.secure else { return };
-        let Some(opening) = &self.opening else { return secure.end_round() };
-        if secure.members.is_empty() {
-            let members = opening.cohort.iter().filter_map(|worker| secure.introductions.get(worker));
-            secure.members = members.cloned().collect();
-        }
-    }
-
-    /// Whether helpers may have opened a sum of the open round. It is paid for, whatever becomes of the round.
-    pub(crate) fn may_be_opened(&self) -> bool {
-        self.secure.as_ref().is_some_and(|secure| secure.is_spent || secure.closing.is_some())
-    }
-
-    /// Forgets the circle and the updates of a round that is over.
-    pub(crate) fn end_secure_round(&mut self) {
-        if let Some(secure) = &mut self.secure {
-            secure.end_round();
-            secure.is_spent = false;
-        }
-    }
-
-    /// Forgets keys and updates of a run that has ended, but not that workers may have taken part in its open round: an
-    /// operator may let the run go on.
-    pub(crate) fn end_secure_run(&mut self) {
-        let Some(secure) = self.secure.take() else { return };
-        // Workers erase their keys, too: a run that goes on draws another circle.
-        self.opening = None;
-        let is_spent = secure.is_spent || !secure.members.is_empty();
-        self.secure = is_spent.then(|| SecureState { is_spent, ..SecureState::default() });
-    }
-}
-
 impl SecureState {
-    fn end_round(&mut self) {
+    /// Takes the keys of the open round's members as they are now; they stay as long as the round.
+    pub(super) fn draw_circle(&mut self, opening: Option<&Opening>) {
+        let Some(opening) = opening else { return self.end_round() };
+        if self.members.is_empty() {
+            let members = opening.cohort.iter().filter_map(|worker| self.introductions.get(worker));
+            self.members = members.cloned().collect();
+        }
+    }
+
+    /// Forgets the circle and the set of updates.
+    pub(super) fn end_round(&mut self) {
         self.members.clear();
         self.closing = None;
     }

@@ -18,36 +18,34 @@ pub(super) fn copy(copying: &Copying<'_>) -> Result<(), StoreError> {
     copying.table(SEEN)
 }
 
-impl Store {
-    /// Workers by name, and when they were last seen, in milliseconds since 1970.
-    ///
-    /// # Errors
-    /// If they cannot be read.
-    pub fn seen(&self) -> Result<BTreeMap<String, u64>, StoreError> {
-        let table = self.database.begin_read()?.open_table(SEEN)?;
-        table
-            .iter()?
-            .map(|row| row.map(|(name, at)| (name.value().to_owned(), at.value())))
-            .map(|row| Ok(row?))
-            .collect()
-    }
+/// Workers by name, and when they were last seen, in milliseconds since 1970.
+///
+/// # Errors
+/// If they cannot be read.
+pub fn last_seen(store: &Store) -> Result<BTreeMap<String, u64>, StoreError> {
+    let table = store.database.begin_read()?.open_table(SEEN)?;
+    table
+        .iter()?
+        .map(|row| row.map(|(name, at)| (name.value().to_owned(), at.value())))
+        .map(|row| Ok(row?))
+        .collect()
+}
 
-    /// Writes down when these workers were last seen, and forgets all who were last seen long before `now_ms`.
-    ///
-    /// # Errors
-    /// If the disk does not take it.
-    pub fn set_seen(&self, workers: &BTreeMap<String, u64>, now_ms: u64) -> Result<(), StoreError> {
-        let transaction = self.database.begin_write()?;
-        {
-            let mut table = transaction.open_table(SEEN)?;
-            for (name, at) in workers {
-                table.insert(name.as_str(), at)?;
-            }
-            table.retain(|_, at| now_ms.saturating_sub(at) < MEMORY_MS)?;
+/// Writes down when these workers were last seen, and forgets all who were last seen long before `now_ms`.
+///
+/// # Errors
+/// If the disk does not take it.
+pub fn set_last_seen(store: &Store, workers: &BTreeMap<String, u64>, now_ms: u64) -> Result<(), StoreError> {
+    let transaction = store.database.begin_write()?;
+    {
+        let mut table = transaction.open_table(SEEN)?;
+        for (name, at) in workers {
+            table.insert(name.as_str(), at)?;
         }
-        transaction.commit()?;
-        Ok(())
+        table.retain(|_, at| now_ms.saturating_sub(at) < MEMORY_MS)?;
     }
+    transaction.commit()?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -59,10 +57,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let at = |ago_days: u64| MEMORY_MS * 2 - ago_days * 24 * 3600 * 1000;
         let workers = BTreeMap::from([("a".to_owned(), at(1)), ("b".to_owned(), at(100))]);
-        Store::open(folder.path()).unwrap().set_seen(&workers, at(0)).unwrap();
+        set_last_seen(&Store::open(folder.path()).unwrap(), &workers, at(0)).unwrap();
         let store = Store::open(folder.path()).unwrap();
-        assert_eq!(store.seen().unwrap(), BTreeMap::from([("a".to_owned(), at(1))]));
-        store.set_seen(&BTreeMap::from([("c".to_owned(), at(0))]), at(0)).unwrap();
-        assert_eq!(store.seen().unwrap().into_keys().collect::<Vec<_>>(), ["a", "c"], "others stay");
+        assert_eq!(last_seen(&store).unwrap(), BTreeMap::from([("a".to_owned(), at(1))]));
+        set_last_seen(&store, &BTreeMap::from([("c".to_owned(), at(0))]), at(0)).unwrap();
+        assert_eq!(last_seen(&store).unwrap().into_keys().collect::<Vec<_>>(), ["a", "c"], "others stay");
     }
 }

@@ -258,8 +258,8 @@ fn a_run_begins_with_a_model_and_gives_it_on() {
     };
     let mut record = RunRecord::accepted(1, spec(""));
     assert!(!record.has_model() && record.restored().needs_model);
-    assert_eq!(store.newest_model(&record).unwrap(), None);
-    store.begin(&mut record, first.clone()).unwrap();
+    assert_eq!(newest_model(store.blobs(), &record).unwrap(), None);
+    begin_run(store.blobs(), &mut record, first.clone()).unwrap();
     assert!(record.has_model() && !record.restored().needs_model);
     let names: Vec<&str> = record.vectors.keys().map(String::as_str).collect();
     assert_eq!((names, record.length_of("buffers")), (vec!["buffers", "c", "w"], 1));
@@ -269,9 +269,9 @@ fn a_run_begins_with_a_model_and_gives_it_on() {
     assert_eq!(store.runs().unwrap(), [record.clone()]);
     store.blobs().named(&record.digests());
     store.blobs().retain(&record.digests()).unwrap();
-    assert_eq!(store.newest_model(&record).unwrap(), Some(first.clone()));
+    assert_eq!(newest_model(store.blobs(), &record).unwrap(), Some(first.clone()));
     let mut wrong = RunRecord::accepted(2, spec("[personal]\ntensors=['bn*']\n"));
-    let error = store.begin(&mut wrong, first).unwrap_err().to_string();
+    let error = begin_run(store.blobs(), &mut wrong, first).unwrap_err().to_string();
     assert!(error.contains("bn*"), "{error}");
 }
 
