@@ -9,6 +9,8 @@ use crate::buffer::Buffer;
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
+use std::hint::select_unpredictable;
+use std::ops::Range;
 
 #[derive(Debug)]
 struct MaxPool {
@@ -32,31 +34,57 @@ pub(crate) fn flatten(x: &Tensor) -> Result<Tensor> {
     apply(Flatten, &[x])
 }
 
-impl MaxPool {
-    /// Calls `f` with (offset of an output pixel, place in the window, offset of that input pixel).
-    #[inline(always)]
-    fn visit(
-        &self,
-        [batch, height, width, c]: [usize; 4],
-        mut f: impl FnMut(usize, u8, usize),
-    ) -> Result<()> {
-        let Window { side, stride, padding } = self.window;
-        let (Some(rows), Some(columns)) = (self.window.places(height), self.window.places(width)) else {
-            bail!("a {side}×{side} window does not fit an image of {height}×{width}")
-        };
-        for (b, oy, ox) in
-            (0..batch * rows * columns).map(|i| (i / columns / rows, i / columns % rows, i % columns))
-        {
-            let to = ((b * rows + oy) * columns + ox) * c;
-            for place in 0..side * side {
-                let (y, x) = (oy * stride + place / side, ox * stride + place % side);
-                let inside = |v: usize, extent: usize| v.checked_sub(padding).filter(|&v| v < extent);
-                if let (Some(y), Some(x)) = (inside(y, height), inside(x, width)) {
-                    f(to, place as u8, ((b * height + y) * width + x) * c);
-                }
+/// Channels that are compared at once. Lanes beyond the last channel see the next pixel, and are overwritten by its
+/// result.
+const LANES: usize = 8;
+
+/// One place of the window on an image.
+struct Patch {
+    /// Offset of the result's pixel.
+    result: usize,
+    /// Offset of the window's first pixel; wraps around where that is padding.
+    corner: usize,
+    /// Rows and columns of the window that lie in the image.
+    inside: [Range<usize>; 2],
+}
+
+/// Calls `f` with each place of a window, in the order of the results.
+#[inline(always)]
+fn slide(window: Window, dims: [usize; 4], mut f: impl FnMut(Patch)) -> Result<()> {
+    let [batch, height, width, c] = dims;
+    let Window { side, stride, padding } = window;
+    let (Some(rows), Some(columns)) = (window.places(height), window.places(width)) else {
+        bail!("a {side}×{side} window does not fit an image of {height}×{width}")
+    };
+    let inside = |at: usize, extent: usize| padding.saturating_sub(at)..side.min(extent + padding - at);
+    let mut result = 0;
+    for image in 0..batch {
+        for y in (0..rows).map(|row| row * stride) {
+            for x in (0..columns).map(|column| column * stride) {
+                let corner = (((image * height + y) * width + x) * c).wrapping_sub(padding * (width + 1) * c);
+                f(Patch { result, corner, inside: [inside(y, height), inside(x, width)] });
+                result += c;
             }
         }
-        Ok(())
+    }
+    Ok(())
+}
+
+/// The first scalars, filled up with zeros.
+#[inline(always)]
+fn lanes(values: &[f32]) -> [f32; LANES] {
+    values
+        .first_chunk()
+        .copied()
+        .unwrap_or_else(|| std::array::from_fn(|i| values.get(i).copied().unwrap_or(0.0)))
+}
+
+/// Writes as many lanes as there is room for.
+#[inline(always)]
+fn put<T: Copy>(to: &mut [T], lanes: [T; LANES]) {
+    match to.first_chunk_mut() {
+        Some(to) => *to = lanes,
+        None => to.copy_from_slice(&lanes[..to.len()]),
     }
 }
 
@@ -73,21 +101,34 @@ impl Operation for MaxPool {
             (self.window.places(height).unwrap_or(0), self.window.places(width).unwrap_or(0));
         let x = x.values();
         let mut y = Buffer::any(batch * rows * columns * c);
-        y.fill(f32::NEG_INFINITY);
-        let mut chosen = vec![u8::MAX; y.len()];
+        let mut chosen = vec![0; y.len()];
+        let (results, side) = (&mut y[..], self.window.side);
         math::vectorised(
             #[inline(always)]
             || {
-                self.visit(
+                slide(
+                    self.window,
                     dims,
                     #[inline(always)]
-                    |to, place, from| {
-                        let (best, which) = (&mut y[to..to + c], &mut chosen[to..to + c]);
-                        for ((best, which), &v) in best.iter_mut().zip(which).zip(&x[from..from + c]) {
+                    |Patch { result, corner, inside: [down, across] }| {
+                        for channel in (0..c).step_by(LANES) {
                             // The first place wins unless a later one is larger; NaN always wins.
-                            let better = v > *best || v.is_nan() || *which == u8::MAX;
-                            *best = if better { v } else { *best };
-                            *which = if better { place } else { *which };
+                            let mut best = [f32::NEG_INFINITY; LANES];
+                            let mut which = [(down.start * side + across.start) as u32; LANES];
+                            for i in down.clone() {
+                                for j in across.clone() {
+                                    let values =
+                                        lanes(&x[corner.wrapping_add((i * width + j) * c + channel)..]);
+                                    for ((best, which), v) in best.iter_mut().zip(&mut which).zip(values) {
+                                        let is_better = (v > *best) | v.is_nan();
+                                        *best = select_unpredictable(is_better, v, *best);
+                                        *which =
+                                            select_unpredictable(is_better, (i * side + j) as u32, *which);
+                                    }
+                                }
+                            }
+                            put(&mut results[result + channel..], best);
+                            put(&mut chosen[result + channel..], std::array::from_fn(|i| which[i] as u8));
                         }
                     },
                 )
@@ -100,23 +141,18 @@ impl Operation for MaxPool {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let x = &inputs[0];
         let dims = x.dims()?;
-        let (g, c) = (gradient.values(), dims[3]);
+        let [_, _, width, c] = dims;
+        let side = self.window.side;
+        let offsets: Vec<usize> =
+            (0..side * side).map(|place| (place / side * width + place % side) * c).collect();
         let mut dx = Buffer::zeros(x.len());
-        math::vectorised(
-            #[inline(always)]
-            || {
-                self.visit(
-                    dims,
-                    #[inline(always)]
-                    |from, place, to| {
-                        let sources = g[from..from + c].iter().zip(&self.chosen[from..from + c]);
-                        for (d, (&g, &which)) in dx[to..to + c].iter_mut().zip(sources) {
-                            *d += if which == place { g } else { 0.0 };
-                        }
-                    },
-                )
-            },
-        )?;
+        let (sums, gradient) = (&mut dx[..], gradient.values());
+        slide(self.window, dims, |Patch { result, corner, .. }| {
+            let sources = gradient[result..result + c].iter().zip(&self.chosen[result..]);
+            for (channel, (g, &place)) in sources.enumerate() {
+                sums[corner.wrapping_add(offsets[usize::from(place)] + channel)] += g;
+            }
+        })?;
         Ok(vec![Some(Tensor::new(dx, x.shape()))])
     }
 }

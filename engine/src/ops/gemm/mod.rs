@@ -19,6 +19,8 @@ use tile::{BEST, Kernel, ROWS_MAX, Tile};
 
 /// Largest depth that one pass over the panels takes, so that a panel stays in the nearest caches.
 const DEPTH: usize = 512;
+/// Scalars of the left factor that stay in the second cache while the panels pass by.
+const BLOCK: usize = 64 * 1_024;
 
 /// The instructions that matrix products use on this processor, for people.
 pub fn instructions() -> &'static str {
@@ -248,9 +250,12 @@ fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n
     assert!(panels.len() >= pack::packed_length(kernel, depth, n), "right factor too short");
 
     let tiles = m.div_ceil(kernel.rows);
-    let mut at = 0;
-    for (first, used, width) in pack::panels(kernel, n) {
-        for i in 0..tiles {
+    let at_once = (BLOCK / (depth * kernel.rows)).max(1);
+    let blocks = (0..tiles).step_by(at_once).map(|first| first..tiles.min(first + at_once));
+    for (block, (first, used, _)) in
+        blocks.flat_map(|block| std::iter::repeat(block).zip(pack::panels(kernel, n)))
+    {
+        for i in block {
             let start = m * i / tiles;
             let rows = m * (i + 1) / tiles - start;
             let mut offsets = [0; ROWS_MAX];
@@ -270,7 +275,7 @@ fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n
                 run: left.run,
                 segments: left.segments.as_ptr(),
                 count: left.segments.len(),
-                right: panels[at..].as_ptr(),
+                right: panels[first * depth..].as_ptr(),
                 apart: None,
                 result,
                 stride: c.stride,
@@ -283,7 +288,6 @@ fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n
             // borrowed exclusively and its rows do not overlap; the kernel suits this processor.
             unsafe { (kernel.run)(&tile) }
         }
-        at += depth * width;
     }
 }
 

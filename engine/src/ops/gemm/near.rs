@@ -8,7 +8,7 @@
 use super::pack::block16;
 use super::pack::panels;
 use super::tile::{Kernel, ROWS_MAX, Tile};
-use super::{Matrix, Target};
+use super::{BLOCK, Matrix, Target};
 use crate::buffer::Buffer;
 use crate::ops::math::vectorised;
 use std::ops::Range;
@@ -17,8 +17,6 @@ use std::ops::Range;
 const MANY: usize = 256;
 /// Scalars in 4 KiB.
 const PAGE: usize = 1_024;
-/// Scalars of the left factor that stay in the second cache while the panels pass by.
-const BLOCK: usize = 64 * 1_024;
 /// Scalars that are copied at once, whatever the number of rows: what is too many is overwritten by the next step, or
 /// lies behind the last one.
 const AT_ONCE: usize = 16;

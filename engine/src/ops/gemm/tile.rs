@@ -6,11 +6,15 @@
 
 #![allow(unsafe_code, reason = "a matrix kernel; `multiply` in `mod.rs` checks every bound")]
 
-use super::vector::{Plain, Vector};
+use super::vector::{Plain, Vector, prefetch};
+use crate::buffer::LINE;
 use std::sync::LazyLock;
 
 /// Rows of the largest tile.
 pub(super) const ROWS_MAX: usize = 12;
+
+/// Steps along the depth by which a panel is asked for ahead: it is larger than the nearest cache.
+const AHEAD: usize = 16;
 
 /// One call of the kernel.
 #[derive(Debug, Clone, Copy)]
@@ -93,10 +97,21 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
         let offsets: [usize; R] = std::array::from_fn(|r| t.offsets[r]);
         let mut right = t.right;
         let apart = t.apart.unwrap_or_default();
+        // Rows of a large result lie far apart and in no cache; they come while the sums are formed.
+        for r in 0..R {
+            for v in 0..N {
+                prefetch(t.result.wrapping_add(r * t.stride + v * V::LANES));
+            }
+        }
         for s in 0..t.count {
             let mut left = t.left.add(*t.segments.add(s) + if ADJACENT { offsets[0] } else { 0 });
             for _ in 0..t.run {
                 let b: [V; N] = std::array::from_fn(|v| V::load(right.add(v * V::LANES)));
+                if PACKED {
+                    for line in 0..(N * V::LANES).div_ceil(LINE) {
+                        prefetch(right.wrapping_add(AHEAD * N * V::LANES + line * LINE));
+                    }
+                }
                 for r in 0..R {
                     let a = V::splat(*left.add(if ADJACENT { r } else { offsets[r] }));
                     for v in 0..N {

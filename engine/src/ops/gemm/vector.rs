@@ -22,6 +22,17 @@ pub(super) trait Vector: Copy {
     unsafe fn multiply_add(self, factor: Self, sum: Self) -> Self;
 }
 
+/// Asks for the line of the cache at an address, which need not be mapped.
+#[inline(always)]
+#[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables, reason = "only x86-64 is asked"))]
+pub(super) fn prefetch(at: *const f32) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a hint that reads nothing, of instructions that every x86-64 has.
+    unsafe {
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(at.cast());
+    }
+}
+
 /// Eight lanes that the compiler maps to what there is.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Plain([f32; 8]);
