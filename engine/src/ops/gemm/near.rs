@@ -14,7 +14,7 @@ use crate::ops::math::vectorised;
 use std::ops::Range;
 
 /// Columns of the right factor from which on it pays.
-const MANY: usize = 256;
+const MANY: usize = 128;
 /// Scalars in 4 KiB.
 const PAGE: usize = 1_024;
 /// Scalars that are copied at once, whatever the number of rows: what is too many is overwritten by the next step, or

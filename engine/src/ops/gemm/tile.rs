@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 /// Rows of the largest tile.
 pub(super) const ROWS_MAX: usize = 12;
 
-/// Steps along the depth by which a panel is asked for ahead: it is larger than the nearest cache.
+/// Steps along the depth by which factors are asked for ahead: they are larger than the nearest cache.
 const AHEAD: usize = 16;
 
 /// One call of the kernel.
@@ -107,6 +107,9 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
             let mut left = t.left.add(*t.segments.add(s) + if ADJACENT { offsets[0] } else { 0 });
             for _ in 0..t.run {
                 let b: [V; N] = std::array::from_fn(|v| V::load(right.add(v * V::LANES)));
+                if ADJACENT {
+                    prefetch(left.wrapping_add(AHEAD * t.column));
+                }
                 if PACKED {
                     for line in 0..(N * V::LANES).div_ceil(LINE) {
                         prefetch(right.wrapping_add(AHEAD * N * V::LANES + line * LINE));
