@@ -30,6 +30,8 @@ pub(super) struct Buffer {
     own: Vec<f32>,
     /// Scalars at the beginning of `own` that are not in use.
     skipped: usize,
+    /// Whether `own` goes to the store. Vectors that others have made do not: nobody would take as many out.
+    is_reused: bool,
     lent: Option<lent::Part>,
 }
 
@@ -40,7 +42,7 @@ impl Buffer {
         let mut own = waiting(room).unwrap_or_else(|| vec![0.0; room]);
         let skipped = own.as_ptr().addr().wrapping_neg() / size_of::<f32>() % LINE;
         own.resize(skipped + length, 0.0);
-        Self { own, skipped, lent: None }
+        Self { own, skipped, is_reused: room >= SMALL, lent: None }
     }
 
     /// `length` zeros.
@@ -77,7 +79,7 @@ fn waiting(room: usize) -> Option<Vec<f32>> {
 
 impl From<Vec<f32>> for Buffer {
     fn from(own: Vec<f32>) -> Self {
-        Self { own, skipped: 0, lent: None }
+        Self { own, skipped: 0, is_reused: false, lent: None }
     }
 }
 
@@ -104,7 +106,7 @@ impl DerefMut for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        if self.own.capacity() >= SMALL {
+        if self.is_reused {
             let values = std::mem::take(&mut self.own);
             let mut store = STORE.lock().unwrap_or_else(PoisonError::into_inner);
             let at = store.partition_point(|other| other.capacity() < values.capacity());
@@ -163,7 +165,7 @@ mod lent {
                 length: values.len(),
                 _lease: self.lease.clone(),
             };
-            Buffer { own: Vec::new(), skipped: 0, lent: Some(part) }
+            Buffer { own: Vec::new(), skipped: 0, is_reused: false, lent: Some(part) }
         }
     }
 
@@ -205,6 +207,13 @@ mod tests {
         for length in [1, 17, SMALL, 5_300, 5_000, 40_000] {
             assert_eq!(Buffer::any(length).as_ptr().addr() % 64, 0, "{length}");
         }
+    }
+
+    #[test]
+    fn a_vector_that_somebody_else_made_is_not_kept() {
+        const RARE: usize = 123_457;
+        drop(Buffer::from(vec![0.0; RARE]));
+        assert!(STORE.lock().unwrap().iter().all(|waiting| waiting.capacity() != RARE));
     }
 
     #[test]

@@ -45,8 +45,8 @@ impl Sizes {
 
 /// Turns each row's first `i + 1` scores into weights that sum to 1 and zeroes the rest.
 ///
-/// Rows are short, and their ends would be computed element by element: each pass goes on to the end of a register,
-/// and the exponentials of all rows are one loop.
+/// Rows are short, and their ends would be computed element by element: maximum and sum go on to the end of a
+/// register, all else to the end of the row, and the exponentials of all rows are one loop.
 #[inline(always)]
 fn causal_softmax(scores: &mut [f32], length: usize, scale: f32) {
     let whole = |i: usize| (i + 1).next_multiple_of(LINE).min(length);

@@ -70,7 +70,7 @@ fn slide(window: Window, dims: [usize; 4], mut f: impl FnMut(Patch)) -> Result<(
     Ok(())
 }
 
-/// The first scalars, filled up with zeros.
+/// The first `LANES` scalars of `values`, padded with zeros if there are fewer.
 #[inline(always)]
 fn lanes(values: &[f32]) -> [f32; LANES] {
     values

@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 /// Rows of the largest tile.
 pub(super) const ROWS_MAX: usize = 12;
 
-/// Steps along the depth by which factors are asked for ahead: they are larger than the nearest cache.
+/// Steps along the depth by which the factors are prefetched, since they do not fit the nearest cache.
 const AHEAD: usize = 16;
 
 /// One call of the kernel.
