@@ -409,7 +409,7 @@ impl Machine {
     }
 
     /// Passes over a round that workers have behind them; tells whether it is such a round.
-    pub(super) fn passes_over(&mut self, out: &mut Vec<Action>) -> bool {
+    pub(super) fn skip_lost_round(&mut self, out: &mut Vec<Action>) -> bool {
         let is_lost = self.open.round < self.open.lost;
         if is_lost && let Err(reason) = self.unmasking().pass_over(out) {
             self.end(End::Failed(reason), out);
@@ -570,7 +570,7 @@ impl Machine {
             self.phase = Phase::Judging;
         } else if self.pace.is_buffered() && !self.roster.members.is_empty() {
             self.change_tasks(out, |mut tasks| tasks.open_next());
-        } else if !self.passes_over(out) {
+        } else if !self.skip_lost_round(out) {
             self.phase = Phase::Waiting;
             self.try_open(out);
         }

@@ -209,7 +209,7 @@ impl Machine {
             Event::Objects { worker, round, detail } => self.object(&worker, round, detail, &mut out),
             Event::Ahead { worker, last } => {
                 if self.unmasking().note_ahead(&worker, last) {
-                    self.passes_over(&mut out);
+                    self.skip_lost_round(&mut out);
                 }
             }
             Event::Unmasked { round, fault } => self.unmasking().unmasked(round, fault, &mut out),

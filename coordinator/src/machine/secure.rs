@@ -149,7 +149,7 @@ impl Unmasking<'_> {
     }
 
     /// Takes a member's word that it has taken part in the run up to that round, which this coordinator has not committed:
-    /// its data directory is an older copy. One more than may lie is believed; tells whether so many say it.
+    /// its data directory is an older copy. Tells whether more workers say so than may lie; only then is it believed.
     pub(super) fn note_ahead(&mut self, worker: &str, last: u64) -> bool {
         let is_open = self.rules.secure && matches!(*self.phase, Phase::Training | Phase::Closing);
         // An update that is in the sum is why the worker has taken part in this round.
@@ -170,7 +170,7 @@ impl Unmasking<'_> {
         true
     }
 
-    /// Commits a round without a change that workers have behind them: they take part in none twice.
+    /// Commits, without a change, a round that workers have behind them: they take part in none twice.
     ///
     /// # Errors
     /// If they have all rounds of the run behind them.

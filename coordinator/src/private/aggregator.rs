@@ -28,8 +28,9 @@ use std::{
 
 /// The vector of a release that carries the count of clients within the norm.
 const COUNT: u32 = 1;
-/// The vectors of a release that carry its metrics, which have noise of their own and are paid for.
+/// The vector of a release that carries the number of participants, with noise of its own that is paid for.
 const PARTICIPANTS: u32 = 2;
+/// The vector of a release that carries the training loss, with noise of its own that is paid for.
 const LOSS: u32 = 3;
 
 /// Checks, sums and releases the updates of a private run, by the numbers of its promise.

@@ -298,7 +298,7 @@ impl Actor {
 
     /// Takes the introduction of a worker that was asked for it.
     async fn introduced(&mut self, worker: &str, said: &v1::Introduction) {
-        if !self.introductions.was_asked(worker) {
+        if !self.introductions.stop_asking(worker) {
             return;
         }
         match self.introductions.accept(worker, said, &mut self.record, &self.machine) {

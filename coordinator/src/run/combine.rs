@@ -1,4 +1,4 @@
-//! Combiners that must see all updates of a round at once: the folder of the updates, and the aggregates that they start from.
+//! Combiners that see all updates of a round at once: the spool's folder, and the aggregates that they start from.
 
 use algorithms::{Vectors, combine::Combiner};
 use std::sync::Arc;

@@ -40,15 +40,15 @@ impl Introductions {
         is_first
     }
 
-    /// Whether a worker was asked to introduce itself and has not answered; it is asked no more.
-    pub(super) fn was_asked(&mut self, worker: &str) -> bool {
+    /// Stops waiting for a worker's introduction; tells whether it was asked for one.
+    pub(super) fn stop_asking(&mut self, worker: &str) -> bool {
         self.greeting.remove(worker) || self.late.remove(worker)
     }
 
     /// Forgets a worker that will not introduce itself; tells whether it was asked.
     pub(super) fn dismiss(&mut self, worker: &str) -> bool {
         self.ready.remove(worker);
-        self.was_asked(worker)
+        self.stop_asking(worker)
     }
 
     /// Stops waiting for the workers that are silent, and gives their names.

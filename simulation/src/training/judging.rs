@@ -31,7 +31,7 @@ use std::{
 };
 use training::{EvaluateJob, Measured, Scores, buffers, details, measure, personal_model};
 
-/// Held-out examples, and the means to measure a model on them.
+/// Held-out examples, and the model and threads that measure weights on them.
 #[derive(Debug)]
 pub(super) struct Evaluator<'a> {
     pub(super) spec: Arc<RunSpec>,

@@ -106,7 +106,7 @@ impl<'a> PrivateRun<'a> {
         Ok(Self { aggregator, sum: None, run: record.id.clone(), journal, file, path })
     }
 
-    /// Adds an update to the sum of a private run; `None`: clients add the noise, and there is no such sum.
+    /// Adds an update to the sum of a private run; `None`: each client noises its own update, which is folded as usual.
     pub(super) fn add(
         &mut self,
         state: &PrivacyState,

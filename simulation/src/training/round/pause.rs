@@ -173,7 +173,7 @@ impl Shelf {
     }
 }
 
-/// Keeps where a run without rounds stands.
+/// Writes the state of a run without rounds to its file.
 pub(super) fn write(machine: &Machine, server: &Server<'_>, agenda: &Agenda<'_>, pace: &mut Pace) -> Step {
     let mut shelf = Shelf::default();
     let waiting = |(key, awaited): (&Key, &Awaited)| {

@@ -14,7 +14,7 @@ const NO_JOB: JobId = JobId(u64::MAX);
 /// Copies in a flood.
 const FLOOD: u32 = 20;
 
-/// The means of a worker to do harm.
+/// The part of a virtual worker that sends faulty uploads.
 #[derive(Debug)]
 pub(super) struct Saboteur {
     worker: usize,
