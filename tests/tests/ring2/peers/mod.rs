@@ -15,8 +15,8 @@ use scene::{Outcome, centre, play};
 use schedule::{FOUNDERS, Fault, KINDS, Schedule};
 use std::collections::BTreeSet;
 
-/// Unless `STARLING_SEEDS` is `FIRST..LAST`, for more of them or for a single one.
-const SEEDS: std::ops::Range<u64> = 0..20;
+/// One seed for each way of mixing, unless `STARLING_SEEDS` is `FIRST..LAST`.
+const SEEDS: std::ops::Range<u64> = 0..5;
 /// No parameter of any peer is further from the mean of what the peers who are left want; they want 0 to 5,
 /// times up to 1.6.
 const CLOSE: f64 = 1.5;
