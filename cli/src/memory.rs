@@ -3,8 +3,9 @@
 //! It makes up to eight arenas a core. Each keeps what its threads once had at most, so that memory
 //! creeps up for hundreds of rounds until every arena has seen every burst.
 //!
-//! Vectors of a model's size come from the system, and a fault for every 4 KiB of them takes longer than what is computed
-//! there. They ask for huge pages, as NumPy's arrays do: Debian and Ubuntu give those only to memory that asks.
+//! Vectors of a model's size come from the system, with a fault for every 4 KiB of them: a quarter of the time in which a
+//! worker masks an update. They ask for huge pages, as NumPy's arrays do, since many systems give those only to
+//! memory that asks.
 
 /// Size from which buffers come from the system and go back to it, in fresh pages each time.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
