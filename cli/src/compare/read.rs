@@ -177,7 +177,7 @@ fn read(folder: &Path) -> Result<Run, Failure> {
         let point = output::read_text(&folder.join("point.json")).ok();
         let point: Option<Value> = point.and_then(|text| serde_json::from_str(&text).ok());
         if let Some(point) = point {
-            name = point["point"].as_str().and_then(named);
+            name = point["point"].as_str().and_then(|name| named(name, point["label"].as_str()));
             settings.insert("clients".into(), point["clients"].clone());
             settings.insert("examples".into(), point["examples"].clone());
             // Without one of the clients it is another experiment.
@@ -227,8 +227,13 @@ fn classes(folder: &Path, lines: &[training::Line], names: &[String]) -> Vec<Cla
 }
 
 /// `fedavg,alpha=0.1,seed=3` is called `fedavg alpha=0.1`; what has no label of its own is called by what differs.
-fn named(point: &str) -> Option<String> {
-    let parts: Vec<&str> = point.split(',').filter(|part| !part.starts_with("seed=")).collect();
+/// `typed` is the label, where the point's name spells it in another way.
+fn named(point: &str, typed: Option<&str>) -> Option<String> {
+    let mut parts: Vec<&str> = point.split(',').filter(|part| !part.starts_with("seed=")).collect();
+    if let Some((first, typed)) = parts.first_mut().zip(typed) {
+        *first = typed;
+        return Some(parts.join(" "));
+    }
     parts.first().filter(|first| !first.is_empty() && !first.contains('=')).map(|_| parts.join(" "))
 }
 
@@ -278,8 +283,11 @@ mod tests {
 
     #[test]
     fn a_point_is_called_by_its_label() {
-        assert_eq!(named("fedavg,alpha=0.1,seed=3").as_deref(), Some("fedavg alpha=0.1"));
-        assert_eq!(named("ring-16").as_deref(), Some("ring-16"));
-        assert_eq!((named(""), named("seed=3"), named("algorithm=fedavg,seed=3")), (None, None, None));
+        assert_eq!(named("fedavg,alpha=0.1,seed=3", None).as_deref(), Some("fedavg alpha=0.1"));
+        assert_eq!(named("ring-16", None).as_deref(), Some("ring-16"));
+        assert_eq!(
+            ["", "seed=3", "algorithm=fedavg,seed=3"].map(|name| named(name, None)),
+            [None, None, None]
+        );
     }
 }

@@ -51,6 +51,11 @@ impl fmt::Display for Report {
             f,
             "distance to the optimum: {start:.3} before, {end:.3} after {ROUNDS} rounds (fedavg: {fedavg:.3})"
         )?;
+        if findings.is_empty() {
+            f.write_str(
+                "\nno fault found; the distances are those of a toy problem, and rank no algorithms",
+            )?;
+        }
         findings.iter().try_for_each(|finding| write!(f, "\n{finding}"))
     }
 }

@@ -86,8 +86,9 @@ pub(super) fn main(client: &str, args: &Args, sweep: &Sweep, placement: &Placeme
         spared_layers(&model).map_err(|error| super::point::failure(&error))?;
     }
 
-    let with = Point { name: format!("with-{client}"), ..point.clone() };
-    let without = Point { name: format!("without-{client}"), absent: Some(absent), ..point.clone() };
+    let with = Point { name: format!("with-{client}"), label: None, ..point.clone() };
+    let without =
+        Point { name: format!("without-{client}"), label: None, absent: Some(absent), ..point.clone() };
     let mut points = vec![with, without];
     let trained = simulated(&points, &model, args, placement)?;
     let leaving = Leaving { model: &model, w: &trained[0], shares: &shares, client: absent };
@@ -98,6 +99,7 @@ pub(super) fn main(client: &str, args: &Args, sweep: &Sweep, placement: &Placeme
         let names = [points[0].name.clone(), format!("{method:?}-{steps}-{energy}").to_lowercase()];
         points.extend(names.iter().zip(&models).map(|(name, (_, w))| Point {
             name: format!("{name}-then-{rounds}"),
+            label: None,
             spec: further(&point.spec, rounds),
             absent: Some(absent),
             weights: Some(Arc::new(w.clone())),
@@ -275,7 +277,7 @@ mod tests {
             let text = format!("name='a'\nrounds=2\n[data]\nname='d'\n[local]\nsteps=5\n{rest}");
             let spec = RunSpec::from_toml(&text).unwrap();
             let (name, clients) = (String::new(), Some(3));
-            let point = Point { name, spec, clients, absent: None, weights: None, beside: None };
+            let point = Point { name, label: None, spec, clients, absent: None, weights: None, beside: None };
             let refusal = checked(&Sweep { points: vec![point] }).err().map(|failure| failure.message);
             assert_eq!(refusal.is_some(), want.is_some(), "{refusal:?}");
             assert!(refusal.unwrap_or_default().contains(want.unwrap_or_default()), "{rest}");

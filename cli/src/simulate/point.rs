@@ -69,6 +69,9 @@ pub(super) fn run(point: &Point, folder: &Path, examples: Examples, how: &How) -
     let mut identity = json!({
         "point": point.name, "spec": point.spec, "clients": clients, "examples": train.len(),
     });
+    if let Some(label) = &point.label {
+        identity["label"] = json!(label);
+    }
     if let Some(absent) = point.absent {
         identity["absent"] = json!(absent);
     }
@@ -167,14 +170,16 @@ fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, Failure> {
     }
     let known: Value = serde_json::from_str(&output::read_text(&file)?).map_err(damaged)?;
     let mut identity = identity.clone();
-    for key in ["data", "context", "division"] {
+    for key in ["data", "context", "division", "label"] {
         if known.get(key).is_none() {
-            // Folders of earlier programs do not say what was in the files; tables they read in another way.
+            // Folders of earlier programs do not say the label, or what was in the files; tables they read in another way.
             identity.as_object_mut().and_then(|identity| identity.remove(key));
         }
     }
     if known != identity {
-        return Err(refuse("holds a simulation with other settings or other data"));
+        return Err(refuse(
+            "holds a simulation with other settings or other data (delete it to run this point anew)",
+        ));
     }
     let summary = folder.join(SUMMARY);
     if !summary.exists() {

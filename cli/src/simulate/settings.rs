@@ -7,7 +7,7 @@ use toml::{Table, Value};
 pub(super) const SETTINGS: &str = "settings";
 const LABEL: &str = "label";
 
-/// Lays one of them over a run file; gives what the point is called.
+/// Lays one of them over a run file; gives its label.
 pub(super) fn lay_over(table: &mut Table, settings: &Value, number: usize) -> Result<String, String> {
     let wrong = |what: &str| format!("sweep: `{SETTINGS}`, number {}: {what}", number + 1);
     let Value::Table(settings) = settings else { return Err(wrong("expected a table")) };
@@ -18,8 +18,13 @@ pub(super) fn lay_over(table: &mut Table, settings: &Value, number: usize) -> Re
         Some(_) => return Err(wrong("`label`: expected a text")),
     };
     merge(table, settings);
+    Ok(label)
+}
+
+/// The label as a part of a folder's name.
+pub(super) fn folder_name(label: &str) -> String {
     let clean = |c: char| if c.is_ascii_alphanumeric() || "._-=".contains(c) { c } else { '-' };
-    Ok(label.chars().map(clean).collect())
+    label.chars().map(clean).collect()
 }
 
 /// Tables are merged, but for those that name a kind: another kind has other keys.
@@ -46,7 +51,7 @@ mod tests {
     #[test]
     fn keys_are_laid_over_and_kinds_replaced() {
         let (label, table) = laid("{label='a b', algorithm={kind='fedsam'}, local={lr=0.2}}").unwrap();
-        assert_eq!(label, "a-b");
+        assert_eq!((label.as_str(), folder_name(&label).as_str()), ("a b", "a-b"));
         let want = "rounds=1\n[algorithm]\nkind='fedsam'\n[local]\nlr=0.2\nbatch=5";
         assert_eq!(table, want.parse().unwrap());
         assert_eq!(laid("{rounds=3}").unwrap().0, "settings=3");

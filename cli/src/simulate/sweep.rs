@@ -1,7 +1,7 @@
 //! Turns a run file, its [simulation] and [sweep] tables and the flags into the points of a sweep. Every
 //! point is checked before the first one runs.
 
-use super::settings::{SETTINGS, lay_over};
+use super::settings::{SETTINGS, folder_name, lay_over};
 use crate::{exit::Failure, rule::OwnRules};
 use data::Dataset;
 use proto::spec::{PartitionSpec, RunSpec};
@@ -28,6 +28,8 @@ pub(crate) struct Seeds(Vec<u64>);
 pub(super) struct Point {
     /// Name that tells it from the others; also its folder's.
     pub(super) name: String,
+    /// Label of its settings as it was typed, where the name has another spelling of it.
+    pub(super) label: Option<String>,
     /// The run.
     pub(super) spec: RunSpec,
     /// Number of clients; `None`: as many as the data name.
@@ -198,11 +200,11 @@ impl Sweep {
         if count.is_none_or(|count| count > MOST) {
             return Err(format!("sweep: more than {MOST} points"));
         }
-        let mut points = vec![(base, Vec::new())];
+        let mut points = vec![Draft { table: base, names: Vec::new(), label: None }];
         for set in &varied {
             points = vary(points, set)?;
         }
-        let finished = points.into_iter().map(|(table, names)| finish(table, &names, rules));
+        let finished = points.into_iter().map(|draft| finish(draft, rules));
         let points: Vec<Point> = finished.collect::<Result<_, _>>()?;
         let names: BTreeSet<&str> = points.iter().map(|point| point.name.as_str()).collect();
         if names.len() < points.len() {
@@ -266,23 +268,32 @@ fn seeds_of(value: &Value) -> Result<Seeds, String> {
     }
 }
 
-type Draft = (Table, Vec<String>);
+/// A point to which some of the sweep's values were given.
+#[derive(Clone)]
+struct Draft {
+    table: Table,
+    /// Parts of the point's name.
+    names: Vec<String>,
+    label: Option<String>,
+}
 
 fn vary(points: Vec<Draft>, set: &Set) -> Result<Vec<Draft>, String> {
     let mut out = Vec::with_capacity(points.len() * set.values.len());
-    for (table, names) in points {
+    for point in points {
         for (number, value) in set.values.iter().enumerate() {
-            let (mut table, mut names) = (table.clone(), names.clone());
+            let mut point = point.clone();
             if set.path == [SETTINGS] {
-                names.push(lay_over(&mut table, value, number)?);
-                out.push((table, names));
-                continue;
+                let label = lay_over(&mut point.table, value, number)?;
+                let name = folder_name(&label);
+                point.label = (label != name).then_some(label);
+                point.names.push(name);
+            } else {
+                put(&mut point.table, &set.path, value.clone())?;
+                if set.values.len() > 1 {
+                    point.names.push(label(set, number));
+                }
             }
-            put(&mut table, &set.path, value.clone())?;
-            if set.values.len() > 1 {
-                names.push(label(set, number));
-            }
-            out.push((table, names));
+            out.push(point);
         }
     }
     Ok(out)
@@ -310,7 +321,8 @@ fn label(set: &Set, number: usize) -> String {
     format!("{key}={}", text.chars().map(clean).collect::<String>())
 }
 
-fn finish(mut table: Table, names: &[String], rules: &mut OwnRules) -> Result<Point, String> {
+fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
+    let Draft { mut table, names, label } = draft;
     let name = names.join(",");
     let at = |problem: String| if name.is_empty() { problem } else { format!("point {name}: {problem}") };
     let Some(Value::Table(mut simulation)) = table.remove("simulation") else {
@@ -340,7 +352,7 @@ fn finish(mut table: Table, names: &[String], rules: &mut OwnRules) -> Result<Po
         return Err(at(HOW_MANY.to_owned()));
     }
     let beside = rules.process_of(&spec).map_err(at)?;
-    Ok(Point { name, spec, clients, absent: None, weights: None, beside })
+    Ok(Point { name, label, spec, clients, absent: None, weights: None, beside })
 }
 
 fn counted(clients: &Value) -> Result<usize, String> {

@@ -150,3 +150,15 @@ fn hospitals_of_a_column_are_the_clients_and_keep_their_names() {
     let text = String::from_utf8_lossy(&starling(folder.path(), line).stdout).into_owned();
     assert!(text.contains("south") && text.contains("worker-2, 18"), "{text}");
 }
+
+#[test]
+fn a_table_has_the_labels_as_they_were_typed() {
+    let settings = "settings = [{ label = 'FedAvg' }, { label = 'Ours (μ = 0.1)', local = { lr = 0.2 } }]";
+    let (run, _) = RUN.split_once("algorithm = ").unwrap();
+    let folder = prepare(&format!("{run}{settings}"));
+    json(&starling(folder.path(), "simulate run.toml --examples 400 --seeds 0..2 --out sweep --json"));
+    let compared = starling(folder.path(), "compare sweep --json");
+    let rows: Vec<Value> = serde_json::from_slice(&compared.stdout).unwrap();
+    let labels: Vec<&str> = rows.iter().map(|row| row["label"].as_str().unwrap()).collect();
+    assert_eq!(labels, ["FedAvg", "Ours (μ = 0.1)"]);
+}
