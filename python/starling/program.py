@@ -15,7 +15,8 @@ import socket
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from types import FrameType, TracebackType
 from typing import Any
@@ -75,28 +76,16 @@ class Program:
         Python drops an exception that comes in a destructor, and there a data loader waits for its processes. So the
         line is closed besides, and the exception raised when the block has noticed that.
         """
-        if self.is_parent or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
-            yield  # Whoever handles it otherwise has a reason.
+        if self.is_parent:
+            yield
             return
-        is_pressed = False
 
-        def hang_up(number: int, frame: FrameType | None) -> None:
-            nonlocal is_pressed
-            is_pressed = True
+        def hang_up() -> None:
             self.line.hang_up()
             raise KeyboardInterrupt
 
-        try:
-            signal.signal(signal.SIGINT, hang_up)
-        except ValueError:  # Ctrl-C reaches the main thread alone, and this is another.
+        with _at_ctrl_c(hang_up):
             yield
-            return
-        try:
-            yield
-        finally:
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-        if is_pressed:
-            raise KeyboardInterrupt
 
     def leave(self) -> None:
         """Ends the program, although nobody waits for what it does."""
@@ -140,16 +129,46 @@ def simulate(
     if model is not None:
         _answer(model, command, named, quiet=quiet)
     else:
-        child = subprocess.Popen(
-            [_installed(command[0]), *command[1:], *_arguments(named)], stdout=subprocess.DEVNULL if quiet else None
-        )
-        try:
-            code = child.wait()
-        except KeyboardInterrupt:
-            _leave(child)  # Ctrl-C has reached it, too: it ends after its round.
-            raise
-        _expect_success(command[0], code)
+        _expect_success(command[0], _run([*command, *_arguments(named)], quiet))
     return read_rounds(OUT if out is None else out)
+
+
+def _run(command: Sequence[str], quiet: bool) -> int:
+    """Runs a program that asks nothing; gives its exit code."""
+    program, child = _installed(command[0]), None
+    try:
+        # An exception within `Popen` would leave a program for which nobody waits.
+        with _at_ctrl_c(lambda: None):
+            child = subprocess.Popen([program, *command[1:]], stdout=subprocess.DEVNULL if quiet else None)
+        return child.wait()
+    except KeyboardInterrupt:
+        if child is not None:
+            _leave(child)  # Ctrl-C has reached it, too: it ends after its round.
+        raise
+
+
+@contextmanager
+def _at_ctrl_c(act: Callable[[], None]) -> Iterator[None]:
+    """Calls a function when Ctrl-C is pressed within a block, and raises `KeyboardInterrupt` at its end."""
+    # Ctrl-C reaches the main thread alone, and whoever handles it otherwise has a reason.
+    is_main = threading.current_thread() is threading.main_thread()
+    if not is_main or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield
+        return
+    is_pressed = False
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        nonlocal is_pressed
+        is_pressed = True
+        act()
+
+    signal.signal(signal.SIGINT, handle)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if is_pressed:
+        raise KeyboardInterrupt
 
 
 def _answer(model: Model, command: Sequence[str], flags: Mapping[str, Any], *, quiet: bool = False) -> None:

@@ -151,12 +151,20 @@ def test_ctrl_c_is_heard_in_a_destructor(capfd):
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_a_simulation_without_a_model_of_ones_own_ends_after_its_round(tmp_path, monkeypatch):
+@pytest.mark.parametrize("start_s", [0, 0.3], ids=["running", "starting"])
+def test_a_simulation_without_a_model_of_ones_own_ends_after_its_round(tmp_path, monkeypatch, start_s):
     """Ctrl-C reaches script and program; a program that is killed at once would lose what it has paid for."""
     program = tmp_path / "starling"
     program.write_text(f"#!/bin/sh\nkill -INT $PPID\nsleep 1\necho whole > {tmp_path}/round\n")
     program.chmod(0o755)
     monkeypatch.setattr("sysconfig.get_path", lambda name, scheme="": str(tmp_path))
+
+    class Slow(subprocess.Popen):
+        def __init__(self, *arguments, **keys):
+            super().__init__(*arguments, **keys)
+            time.sleep(start_s)
+
+    monkeypatch.setattr("subprocess.Popen", Slow)
     with pytest.raises(KeyboardInterrupt):
         starling.simulate(None, "run.toml")
     assert (tmp_path / "round").read_text() == "whole\n"
