@@ -209,23 +209,6 @@ impl Accumulator {
         }
     }
 
-    /// An accumulator of uploads of which nobody knows more than their sum, and how many examples they have together.
-    pub(crate) fn of_total(fold: Fold, sum: Vec<i64>, uploads: usize, examples: u64) -> Self {
-        let weight = match fold.weighting {
-            Weighting::Examples => examples,
-            Weighting::Uniform => uploads as u64,
-        };
-        Self { fold, sum, weight, count: uploads }
-    }
-
-    /// The same uploads as vectors of `length` scalars, of which only those at these places were sent.
-    #[must_use]
-    pub fn spread(self, places: &[usize], length: usize) -> Self {
-        let mut sum = vec![0; length];
-        places.iter().zip(self.sum).for_each(|(place, element)| sum[*place] = element);
-        Self { sum, ..self }
-    }
-
     /// The mean, or `None` when nothing was counted.
     pub fn mean(mut self) -> Option<Vec<f32>> {
         let mut mean = vec![0.0; self.sum.len()];
@@ -237,11 +220,16 @@ impl Accumulator {
     /// Closes the mean for drivers that divide in parallel: gives the sum and the unit for [`drain_into`],
     /// which must then cover every element once. The accumulator is empty after that.
     pub fn drain(&mut self) -> Option<(&mut [i64], f64)> {
-        let unit = 1.0 / (self.weight as f64 * 2.0_f64.powi(self.fold.fraction_bits()));
+        let unit = unit(self.weight, self.fold.fraction_bits());
         let counted = self.weight > 0;
         (self.weight, self.count) = (0, 0);
         counted.then_some((&mut self.sum, unit))
     }
+}
+
+/// Value in a mean of 1 in a sum that has this weight, and so many bits behind the point.
+pub(crate) fn unit(weight: u64, fraction_bits: i32) -> f64 {
+    1.0 / (weight as f64 * 2.0_f64.powi(fraction_bits))
 }
 
 /// Finds an element that no sum of so many vetted uploads has.

@@ -2,7 +2,8 @@
 //! them the scalars that a mean is divided by.
 //!
 //! Masks are added to these words, so that nobody can vet them afterwards: whoever makes them checks every value first.
-//! Sums of them have the same bits as those of an [`Accumulator`] that saw each update, and so has the model that follows.
+//! Sums of them have the same bits as those of an [`Accumulator`](crate::fold::Accumulator) that saw each update, and so
+//! have the means and the model that follow.
 //!
 //! ```text
 //! for each fold its integers │ examples │ examples of whoever tells a loss │ their summed loss
@@ -11,7 +12,11 @@
 //! Large models may have sums of 32 bits ([`Bounds`]): half the traffic, and integers that are as much coarser as it takes
 //! for no sum to wrap around. Nothing is clipped for it: an update that does not fit is refused.
 
-use crate::fold::{Accumulator, ELEMENT_MAX, Fold, UploadFacts, WEIGHT_MAX, Weighting, impossible, quantise};
+use crate::{
+    Vectors,
+    fold::{ELEMENT_MAX, Fold, UploadFacts, WEIGHT_MAX, Weighting, impossible, quantise, unit},
+};
+use std::sync::Arc;
 
 /// Words behind the integers of the folds.
 const SCALARS: usize = 3;
@@ -284,7 +289,7 @@ impl Ring {
         }
     }
 
-    /// Accumulators that have counted so many updates, from the sum of their words.
+    /// Means of so many updates, by the names that the folds give them, from the sum of their words.
     ///
     /// # Errors
     /// Fails if no updates can have that sum.
@@ -297,7 +302,7 @@ impl Ring {
         shapes: &[(&'static str, usize)],
         sum: Integers,
         uploads: usize,
-    ) -> Result<(Vec<Accumulator>, Totals), RingError> {
+    ) -> Result<(Vectors, Totals), RingError> {
         assert_eq!(sum.len(), length(folds, shapes), "decode: another length");
         let end = sum.len() - SCALARS;
         let wrong = |at: usize| RingError::Sum { uploads, at, value: sum.get(at) };
@@ -311,11 +316,16 @@ impl Ring {
         if !(0..=examples).contains(&told) {
             return Err(wrong(end + 1));
         }
-        let total =
-            |(fold, sum): (&Fold, Vec<i64>)| Accumulator::of_total(*fold, sum, uploads, examples as u64);
-        let accumulators = folds.iter().zip(self.sums(folds, shapes, sum)).map(total).collect();
+        let unit_of = |fold: &Fold| match fold.weighting {
+            Weighting::Examples => unit(examples as u64, self.fraction_bits(fold)),
+            Weighting::Uniform => unit(uploads as u64, self.fraction_bits(fold)),
+        };
+        let means = match sum {
+            Integers::Narrow(words) => means(folds, shapes, words, f64::from, unit_of),
+            Integers::Wide(words) => means(folds, shapes, words, |word| word as f64, unit_of),
+        };
         let train_loss = (told > 0).then(|| losses as f64 / (self.loss_unit() * told as f64));
-        Ok((accumulators, Totals { examples: examples as u64, train_loss }))
+        Ok((means, Totals { examples: examples as u64, train_loss }))
     }
 
     /// Finds a word that no sum of so many updates has.
@@ -324,33 +334,34 @@ impl Ring {
             (Self::Narrow(bounds), Integers::Narrow(sum)) => {
                 // One more for the rounding, and one for the division here.
                 let most = uploads as i64 * ((1 << NARROW_SUM_BITS) / bounds.members as i64 + 2);
-                sum.iter().position(|word| i64::from(*word).abs() > most)
+                let exceeds = |word: &i32| word.unsigned_abs() > u32::try_from(most).unwrap_or(u32::MAX);
+                // Without a branch for each word.
+                let is_suspect = sum.iter().fold(false, |found, word| found | exceeds(word));
+                is_suspect.then(|| sum.iter().position(exceeds))?
             }
             (Self::Wide, Integers::Wide(sum)) => impossible(sum, uploads),
             _ => Some(0),
         }
     }
+}
 
-    /// Sums of the folds, with as many bits behind the point as each fold has.
-    fn sums(&self, folds: &[Fold], shapes: &[(&'static str, usize)], sum: Integers) -> Vec<Vec<i64>> {
-        let lengths = folds.iter().map(|fold| length_of(fold, shapes));
-        match sum {
-            Integers::Wide(mut words) => {
-                words.truncate(words.len() - SCALARS);
-                divide(words, lengths)
-            }
-            Integers::Narrow(words) => {
-                let mut rest = &words[..];
-                let widen = |(fold, length): (&Fold, usize)| {
-                    let (own, after) = rest.split_at(length);
-                    rest = after;
-                    let missing = fold.fraction_bits() - self.fraction_bits(fold);
-                    own.iter().map(|word| i64::from(*word) << missing).collect()
-                };
-                folds.iter().zip(lengths).map(widen).collect()
-            }
-        }
-    }
+/// The mean of each fold from the words of a sum. Means of 32 bits take the memory of their words: for a large model
+/// fresh pages would cost as much as all its masks.
+fn means<W>(
+    folds: &[Fold],
+    shapes: &[(&'static str, usize)],
+    mut words: Vec<W>,
+    value: impl Fn(W) -> f64,
+    unit_of: impl Fn(&Fold) -> f64,
+) -> Vectors {
+    words.truncate(words.len() - SCALARS);
+    let sums = divide(words, folds.iter().map(|fold| length_of(fold, shapes)));
+    let mean = |(fold, sum): (&Fold, Vec<W>)| {
+        let unit = unit_of(fold);
+        let mean = sum.into_iter().map(|word| (value(word) * unit) as f32).collect();
+        (fold.into.to_owned(), Arc::new(mean))
+    };
+    folds.iter().zip(sums).map(mean).collect()
 }
 
 /// Bits of the largest magnitude: those of magnitudes are in order, and what is not finite is above the rest.
@@ -369,7 +380,7 @@ pub struct Totals {
 }
 
 /// Divides words into vectors of these lengths. The first one keeps the memory.
-fn divide(mut words: Vec<i64>, lengths: impl DoubleEndedIterator<Item = usize>) -> Vec<Vec<i64>> {
+fn divide<W>(mut words: Vec<W>, lengths: impl DoubleEndedIterator<Item = usize>) -> Vec<Vec<W>> {
     let mut parts = Vec::new();
     for length in lengths.rev() {
         let start = words.len() - length;
@@ -383,7 +394,7 @@ fn divide(mut words: Vec<i64>, lengths: impl DoubleEndedIterator<Item = usize>) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fold::{Scale, UPLOADS_MAX, accumulators_of};
+    use crate::fold::{Accumulator, Scale, UPLOADS_MAX, accumulators_of};
 
     const SHAPES: [(&str, usize); 2] = [("delta", 3), ("steps", 1)];
 
@@ -399,6 +410,11 @@ mod tests {
         UploadFacts { examples, steps: 1 + examples as u32 % 3, lr: 0.1 }
     }
 
+    fn means_of(accumulators: Vec<Accumulator>) -> Vectors {
+        let mean = |sum: Accumulator| (sum.fold().into.to_owned(), Arc::new(sum.mean().unwrap()));
+        accumulators.into_iter().map(mean).collect()
+    }
+
     #[test]
     fn a_sum_of_words_has_the_bits_of_accumulators_that_saw_each_update() {
         let updates = [([0.3, -1.5, 7e-4, 2.0], 5, Some(2.0)), ([-0.1, 9.0, 3.3, 1.0], 20, None)];
@@ -410,8 +426,8 @@ mod tests {
             let words = Ring::Wide.encode(&folds(), &SHAPES, &values, &facts(examples), loss).unwrap();
             sum.iter_mut().zip(words.widened()).for_each(|(sum, word)| *sum += word);
         }
-        let (accumulators, totals) = Ring::Wide.decode(&folds(), &SHAPES, Integers::Wide(sum), 2).unwrap();
-        assert_eq!(accumulators, seen);
+        let (means, totals) = Ring::Wide.decode(&folds(), &SHAPES, Integers::Wide(sum), 2).unwrap();
+        assert_eq!(means, means_of(seen));
         assert_eq!(totals, Totals { examples: 25, train_loss: Some(2.0) });
     }
 
@@ -450,8 +466,8 @@ mod tests {
         Ring::Narrow(Bounds { members, range, weight })
     }
 
-    /// Accumulators and totals of a sum of updates.
-    fn summed(ring: Ring, updates: &[([f32; 4], u64)]) -> (Vec<Accumulator>, Totals) {
+    /// Means and totals of a sum of updates.
+    fn summed(ring: Ring, updates: &[([f32; 4], u64)]) -> (Vectors, Totals) {
         let mut sum = vec![0_i32; length(&folds(), &SHAPES)];
         for (values, examples) in updates {
             let words = ring.encode(&folds(), &SHAPES, values, &facts(*examples), Some(1.5)).unwrap();
@@ -470,9 +486,8 @@ mod tests {
                     for sign in [1.0, -1.0] {
                         // One step for each update.
                         let update = ([sign * range as f32 * 0.999_999; 4], weight / 3 * 3 + 3);
-                        let (accumulators, totals) =
-                            summed(narrow(members, range, weight), &vec![update; members]);
-                        let mean = accumulators[1].clone().mean().unwrap()[0];
+                        let (means, totals) = summed(narrow(members, range, weight), &vec![update; members]);
+                        let mean = means["steps"][0];
                         let error = (f64::from(mean) / range - f64::from(sign)).abs();
                         assert!(error < 1e-5, "{members} {range} {weight}: {mean}");
                         assert_eq!(totals.examples, weight * members as u64);
@@ -490,10 +505,19 @@ mod tests {
             seen[0].accumulate(&values[..3], &facts(*examples));
             seen[1].accumulate(&values[3..], &facts(*examples));
         }
-        let (accumulators, totals) = summed(narrow(3, 1.0, 20), &updates);
+        let (means, totals) = summed(narrow(3, 1.0, 20), &updates);
         // Uniform weights have 43 bits behind the point, which only such values need not.
-        assert_eq!(accumulators, seen);
+        assert_eq!(means, means_of(seen));
         assert_eq!(totals, Totals { examples: 25, train_loss: Some(1.5) });
+    }
+
+    #[test]
+    fn a_sum_of_32_bits_that_is_still_masked_is_found() {
+        for word in [i32::MIN, i32::MAX, 1 << 29] {
+            let masked = Integers::Narrow(vec![0, 0, word, 0, 3, 0, 0]);
+            let found = narrow(3, 1.0, 5).decode(&folds(), &SHAPES, masked, 1).unwrap_err();
+            assert!(matches!(found, RingError::Sum { at: 2, .. }), "{word}");
+        }
     }
 
     #[test]

@@ -7,7 +7,8 @@ use crate::{
     output, process, table,
 };
 use algorithms::{
-    fold::{Accumulator, Fold, Scale, UploadFacts, Weighting, accumulators_of},
+    Vectors,
+    fold::{Accumulator, Fold, Scale, UploadFacts, Weighting, accumulators_of, drain_into},
     ring::{self, Bounds, Integers, Ring},
 };
 use coordinator::MaskedUploads;
@@ -109,12 +110,12 @@ fn one(args: &Args, lost: u8) -> Result<Value, Failure> {
     let round = Round::new(workers, lost, args.parameters.get() as usize, args.bits)?;
     let (plain, seen) = measured(|| Ok(round.plain()))?;
     let expected = match args.bits {
-        Bits::Narrow => round.narrow_sum()?,
+        Bits::Narrow => round.narrow_mean()?,
         Bits::Wide => seen,
     };
     let (masked, found) = measured(|| round.masked())?;
     if found != expected {
-        return Err(Failure::internal("the sum of masked updates differs from that of the same updates"));
+        return Err(Failure::internal("the mean of masked updates differs from that of the same updates"));
     }
     Ok(json!({
         "workers": workers, "parameters": args.parameters.get(), "lost": lost,
@@ -138,10 +139,10 @@ struct Cost {
     peak: Option<u64>,
 }
 
-/// Digest of the sum that a round has.
-type Sum = blake3::Hash;
+/// Digest of the mean that a round has.
+type Mean = blake3::Hash;
 
-fn measured(round: impl FnOnce() -> Result<(Cost, Sum), Failure>) -> Result<(Cost, Sum), Failure> {
+fn measured(round: impl FnOnce() -> Result<(Cost, Mean), Failure>) -> Result<(Cost, Mean), Failure> {
     process::forget_peak();
     let (cost, sum) = round()?;
     Ok((Cost { peak: process::peak_memory(std::process::id()), ..cost }, sum))
@@ -202,7 +203,7 @@ impl Round {
     }
 
     /// The updates as everybody sees them.
-    fn plain(&self) -> (Cost, Sum) {
+    fn plain(&self) -> (Cost, Mean) {
         let mut cost = Cost { client_bytes: size_of_val(&self.update[..]), ..Cost::default() };
         let mut accumulators = accumulators_of(FOLDS.to_vec(), &self.shapes);
         timed(&mut cost.client, || black_box(blake3::hash(bytemuck::cast_slice(&self.update))));
@@ -211,11 +212,11 @@ impl Round {
                 coordinator::fold(&mut accumulators, &self.shapes, &self.update, &facts(*index));
             });
         }
-        (cost, digest(&accumulators))
+        (cost, digest_by_parts(&mut accumulators[0]))
     }
 
-    /// Sum of the same updates in 32 bits, whose integers are coarser.
-    fn narrow_sum(&self) -> Result<Sum, Failure> {
+    /// Mean of the same updates in 32 bits, whose integers are coarser.
+    fn narrow_mean(&self) -> Result<Mean, Failure> {
         let mut sum = vec![0_i32; ring::length(&FOLDS, &self.shapes)];
         for index in &self.present {
             i32::combine(&mut sum, self.integers(*index)?.as_ref(), Sign::Plus);
@@ -230,7 +231,7 @@ impl Round {
     }
 
     /// Masks the updates, and takes the masks off their sum.
-    fn masked(mut self) -> Result<(Cost, Sum), Failure> {
+    fn masked(mut self) -> Result<(Cost, Mean), Failure> {
         let (mut cost, mut uploads) = (Cost::default(), MaskedUploads::default());
         let mut records = BTreeMap::new();
         for index in &self.present {
@@ -362,6 +363,18 @@ fn facts(index: usize) -> UploadFacts {
     UploadFacts { examples: 100 + index as u64, steps: 1, lr: 0.1 }
 }
 
-fn digest(accumulators: &[Accumulator]) -> Sum {
-    blake3::hash(bytemuck::cast_slice(accumulators[0].sum()))
+fn digest(means: &Vectors) -> Mean {
+    blake3::hash(bytemuck::cast_slice(&means[FOLDS[0].into]))
+}
+
+/// The same of a sum, whose mean is never in memory as a whole: a coordinator moves its model so.
+fn digest_by_parts(accumulator: &mut Accumulator) -> Mean {
+    let mut hasher = blake3::Hasher::new();
+    let (sum, unit) = accumulator.drain().unwrap_or_default();
+    for sum in sum.chunks_mut(1 << 16) {
+        let mut mean = vec![0.0; sum.len()];
+        drain_into(&mut mean, sum, unit);
+        hasher.update(bytemuck::cast_slice(&mean));
+    }
+    hasher.finalize()
 }

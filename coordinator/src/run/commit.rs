@@ -44,6 +44,8 @@ pub(crate) struct Job {
     pub(crate) server_step: Option<Arc<dyn ServerStep>>,
     /// Sums of the updates that were folded as they came.
     pub(crate) accumulators: Vec<Accumulator>,
+    /// Means of masked updates.
+    pub(crate) unmasked: Option<Vectors>,
     /// File of the updates, where the combiner needs all of them at once.
     pub(crate) spool: Option<Spool>,
     /// Buffered updates of a run without rounds.
@@ -141,6 +143,9 @@ impl Job {
                 }
                 means
             }));
+        }
+        if let Some(means) = self.unmasked.take() {
+            return Some(Ok(means));
         }
         if let Some(batch) = self.batch.take() {
             return self.of_buffer(&batch);

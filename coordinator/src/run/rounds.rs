@@ -175,7 +175,7 @@ impl Actor {
         self.flush();
         let record = self.record_to_close();
         let (privacy, spec) = (&self.shared.privacy, &self.shared.spec);
-        let Uploads { accumulators, spool, sum, train_loss, .. } = std::mem::take(&mut self.uploads);
+        let Uploads { accumulators, spool, sum, means, train_loss, .. } = std::mem::take(&mut self.uploads);
         let secret = self.machine.secret().cloned();
         let is_void = spec.secure.is_some() && counted.is_empty();
         // Such a round has no sum, and perhaps was never opened with a secret.
@@ -202,6 +202,7 @@ impl Actor {
             algorithm: Arc::clone(&self.shared.algorithm),
             server_step: self.parts.host.server_step(spec),
             accumulators,
+            unmasked: means,
             spool,
             batch: Batch::of(spec, ongoing, &self.record),
             facts: privacy.round_facts(facts),

@@ -14,6 +14,7 @@ use crate::{
     spool::Spool,
 };
 use algorithms::{
+    Vectors,
     fold::{Accumulator, UploadFacts, accumulators_of},
     ring::Integers,
 };
@@ -46,7 +47,9 @@ pub(super) struct Uploads {
     pub(super) sum: Option<Sum>,
     /// Masked updates, of which only the sum is ever seen.
     pub(super) masked: MaskedUploads,
-    /// Mean loss that follows from that sum.
+    /// Means of the masked updates, once their sum is unmasked.
+    pub(super) means: Option<Vectors>,
+    /// Mean loss of the masked updates, once their sum is unmasked.
     pub(super) train_loss: Option<f64>,
 }
 
@@ -71,18 +74,18 @@ impl Uploads {
         let (spec, algorithm) = (&shared.spec, shared.algorithm.as_ref());
         let summed = spec.summed(algorithm, shared.length);
         let decoded = spec.ring(circle.members().len()).decode(&shared.folds, &summed, integers, updates);
-        let (mut accumulators, totals) = decoded.map_err(|error| error.to_string())?;
+        let (mut means, totals) = decoded.map_err(|error| error.to_string())?;
         if let Some(packing) = spec.common_packing(algorithm, shared.length) {
-            let spread = |accumulator: Accumulator| {
-                let places = spec.common_places(&packing, circle.terms().round, accumulator.fold().from);
-                match places {
-                    Some((places, length)) => accumulator.spread(&places, length),
-                    None => accumulator,
+            for fold in &shared.folds {
+                if let Some((places, length)) = spec.common_places(&packing, circle.terms().round, fold.from)
+                {
+                    let mut whole = vec![0.0; length];
+                    places.iter().zip(means[fold.into].iter()).for_each(|(at, mean)| whole[*at] = *mean);
+                    means.insert(fold.into.to_owned(), Arc::new(whole));
                 }
-            };
-            accumulators = accumulators.into_iter().map(spread).collect();
+            }
         }
-        Ok(Self { accumulators, train_loss: totals.train_loss, ..Self::default() })
+        Ok(Self { means: Some(means), train_loss: totals.train_loss, ..Self::default() })
     }
 
     /// Takes an update in. `state` is that of a private run. An update may still be refused, and then is not counted.

@@ -133,9 +133,8 @@ fn means(mechanism: [&str; 3]) -> [Vectors; 2] {
         .decode(&secure.folds(algorithm), &shapes, Integers::Wide(hidden), WORKERS as usize)
         .unwrap();
     assert_eq!((totals.examples, totals.train_loss), (WORKERS, None), "nobody has paid for more");
-    [seen, hidden].map(|folds| {
-        folds.into_iter().map(|fold| (fold.fold().into.to_owned(), Arc::new(fold.mean().unwrap()))).collect()
-    })
+    let seen = seen.into_iter().map(|fold| (fold.fold().into.to_owned(), Arc::new(fold.mean().unwrap())));
+    [seen.collect(), hidden]
 }
 
 #[test]
