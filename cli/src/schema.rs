@@ -85,7 +85,9 @@ fn describe(args: &Args, file: &Path) -> Result<(Vec<Site>, Vec<String>), Failur
     let unreadable = |error: data::DataError| Failure::new(Code::Data, error);
     let (name, source) = data::detect(file).map_err(unreadable)?;
     let source = source.with_keys(&args.reading.keys()?);
-    if let Source::Folder { .. } | Source::Text { .. } = source {
+    if let Source::Folder { .. } | Source::Parquet(_) | Source::Text { .. } = source
+        && source.can_tell()
+    {
         let run = DataSpec { size: args.size.map(Size::Square), ..DataSpec::default() };
         return Ok((source.tell(&run, &name).map_err(unreadable)?, Vec::new()));
     }

@@ -2,16 +2,20 @@
 
 use spec::schema::{ALPHABET_MAX, LEAST, TextSchema};
 
-/// Counts of the characters in a text, by code point.
+/// Counts of the characters in a text, by code point up to the largest one.
 #[derive(Debug)]
 pub(crate) struct Characters(Vec<u32>);
 
 impl Characters {
     /// Counts the characters of a text of less than 4 GiB. Carriage returns are left out, since CRLF is read as LF.
     pub(crate) fn of(text: &str) -> Self {
-        let mut counts = vec![0; char::MAX as usize + 1];
+        let mut counts = vec![0; 128];
         for character in text.chars() {
-            counts[character as usize] += 1;
+            let code = character as usize;
+            if code >= counts.len() {
+                counts.resize(code + 1, 0);
+            }
+            counts[code] += 1;
         }
         counts['\r' as usize] = 0;
         Self(counts)
@@ -24,8 +28,8 @@ impl Characters {
 
     /// Number of characters that an alphabet lacks.
     pub(crate) fn unknown(&self, schema: &TextSchema) -> u64 {
-        let known: u64 = schema.alphabet.chars().map(|character| u64::from(self.0[character as usize])).sum();
-        self.total() - known
+        let known = schema.alphabet.chars().filter_map(|character| self.0.get(character as usize));
+        self.total() - known.map(|count| u64::from(*count)).sum::<u64>()
     }
 
     /// Whether an alphabet has 99 % of the characters.

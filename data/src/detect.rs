@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use super::formats::FORMATS;
 use super::table::{self, TableKeys, TableSource};
-use super::{DataError, Source, TextKey, csv, folder, leaf, text};
+use super::{DataError, FolderKey, Source, TextKey, csv, folder, leaf, text};
 
 /// Layouts that are looked for beside those of [`FORMATS`].
-const OTHERS: &str = "exactly one .txt file, tables (.csv, .tsv, .xlsx and others), folders of .png or .jpg images \
+const OTHERS: &str = "exactly one .txt file, tables (.csv, .tsv, .xlsx, .parquet and others), folders of .png or .jpg images \
     (train/CLASS/* or CLASS/*), LEAF's files (all_data/*.json)";
 
 /// Names that label columns of such tables have.
@@ -19,8 +19,8 @@ const ABOUT_IMAGES: [&str; 7] =
 
 /// Recognises a data set by its files; returns the name that runs will know it by, and its source.
 ///
-/// MNIST's files give `mnist`, CIFAR's `cifar10` or `cifar100` (Parquet files too, if they hold 32×32
-/// colour images of 10 or 100 classes); a text or table is named by its file, anything else by its folder. Several
+/// MNIST's files give `mnist`, CIFAR's `cifar10` or `cifar100` (Parquet files too, if their classes or
+/// their folder are called so); a text or table is named by its file, anything else by its folder. Several
 /// tables in a folder are one data set with a client for each.
 pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
     let unknown = || {
@@ -37,7 +37,8 @@ pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
     }
     let mut texts: Vec<_> = entries.iter().filter(|entry| entry.is_file() && ends(entry, "txt")).collect();
     let mut tables = table::files(path)?;
-    let is_about = |path: &Path| ABOUT_IMAGES.contains(&stem(path).to_lowercase().as_str());
+    let is_about =
+        |path: &Path| ABOUT_IMAGES.contains(&stem(path).to_lowercase().as_str()) || table::is_parquet(path);
     let may_tell = texts.iter().any(|text| is_about(text)) || tables.iter().any(|table| is_about(table));
     // Folders beside other data are not looked into: they may belong to somebody else.
     if may_tell && folder::is_set(path)? {
@@ -51,12 +52,24 @@ pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
         _ => {}
     }
     if !leaf::names_images(path) && folder::is_set(path)? {
-        let source = Source::Folder { path: path.to_owned(), size: None, mean: None, std: None };
+        let source = Source::Folder {
+            path: path.to_owned(),
+            key: FolderKey::default(),
+            size: None,
+            mean: None,
+            std: None,
+        };
         return Ok((folder_name(path), source));
     }
     let with_tables = |name: &String| !table::files(&path.join(name)).unwrap_or_default().is_empty();
     let folders: Vec<PathBuf> =
         folder::folders(path)?.into_iter().filter(with_tables).map(|name| path.join(name)).collect();
+    if let [only] = &folders[..]
+        && only.ends_with("data")
+    {
+        // Hugging Face keeps the files of a data set there.
+        return Ok((folder_name(path), tables_source(only, &table::files(only)?)));
+    }
     if !folders.is_empty() {
         return Ok((folder_name(path), tables_source(path, &folders)));
     }
@@ -91,7 +104,7 @@ fn table_source(path: &Path) -> (String, Source) {
 /// Several tables, or folders of them: `train` and `test`, or one for each client.
 fn tables_source(path: &Path, parts: &[PathBuf]) -> Source {
     let called = |names: &[&str]| {
-        let is_it = |part: &&PathBuf| names.contains(&stem(Path::new(&stem(part))).to_lowercase().as_str());
+        let is_it = |part: &&PathBuf| names.contains(&table::split_name(part).as_str());
         parts.iter().find(is_it).cloned()
     };
     match (called(&["train"]), called(&folder::HELD_OUT)) {

@@ -77,17 +77,21 @@ pub enum DataError {
         looked_for: String,
     },
     /// The data set cannot be divided as asked.
-    #[error("cannot divide {examples} examples among {clients} clients ({kind}): {problem}")]
+    #[error("cannot divide {examples} examples among {} ({kind}): {problem}", counted_clients(*.clients))]
     Partition {
         /// The partition's kind, as in the run file.
         kind: &'static str,
         /// Examples to divide.
         examples: usize,
-        /// Clients asked for.
+        /// Clients asked for; 0: as many as the division names.
         clients: usize,
         /// Why it cannot be done, and what would help.
         problem: String,
     },
+}
+
+fn counted_clients(clients: usize) -> String {
+    if clients == 0 { "clients".to_owned() } else { format!("{clients} clients") }
 }
 
 impl DataError {

@@ -3,10 +3,15 @@
 //! A source only has to read pixels and labels (`Reader`); everything that must come out the same for
 //! the training and the test split is decided here, once.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+
+use spec::schema::{Content, ImageSchema, Schema};
+use spec::{DataSpec, Fit, Size};
 
 use super::augment::{Augment, Pixels};
 use super::dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store};
+use super::picture::Frame;
 use super::{DataError, DataInfo, Source, Split};
 
 /// More classes than this is taken for a damaged label.
@@ -25,9 +30,16 @@ pub(crate) struct RawImages {
 }
 
 impl RawImages {
-    /// Images whose files say nothing of clients.
+    /// Images whose files say nothing of clients and of the names of classes.
     pub(crate) fn new(shape: Pixels, pixels: Vec<u8>, labels: Vec<u32>) -> Self {
         Self { shape, pixels, labels, keys: None, line: None }
+    }
+
+    /// Adds the line on what was read.
+    pub(crate) fn summed_up(self) -> Self {
+        let classes: BTreeSet<&u32> = self.labels.iter().collect();
+        let line = format!("{} images of {} in {} classes", self.labels.len(), self.shape, classes.len());
+        Self { line: Some(line), ..self }
     }
 }
 
@@ -78,6 +90,82 @@ pub(crate) trait Reader {
     fn overrides(&self) -> Overrides<'_> {
         NONE
     }
+}
+
+/// A source of images in files of any form, whose classes have names: sites agree on a schema for it.
+pub(crate) trait NamedImages: Reader {
+    /// Names of the classes, by their numbers.
+    fn classes(&self) -> Result<Vec<String>, DataError>;
+
+    /// Common form of all images: the one that the run gives, or that of the training images.
+    fn frame(&self) -> Result<Frame, DataError>;
+
+    /// The schema by which other images are read as these were.
+    fn schema_of(&self, normalisation: &Normalisation) -> Result<ImageSchema, DataError> {
+        let Frame { shape: Pixels { channels, height, width }, fit, bits } = self.frame()?;
+        let wide = |numbers: &[f32]| numbers.iter().map(|x| f64::from(*x)).collect();
+        let (mean, std) = (wide(&normalisation.mean), wide(&normalisation.std));
+        Ok(ImageSchema { classes: self.classes()?, channels, height, width, fit, bits, mean, std })
+    }
+}
+
+/// Purpose for which images are read; it matters where none are held out by their owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reading {
+    /// One split, as a worker or coordinator has it: all of `train` is trained on.
+    Split,
+    /// Both splits: without others to judge by, every tenth image of `train` is held out.
+    Both,
+    /// Images on which nothing was trained: all are for testing.
+    Untrained,
+}
+
+/// Demands of a run on [`NamedImages`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Form<'a> {
+    pub(crate) size: Option<Size>,
+    pub(crate) fit: Fit,
+    pub(crate) schema: Option<&'a ImageSchema>,
+    pub(crate) reading: Reading,
+}
+
+impl<'a> Form<'a> {
+    pub(crate) fn of(run: &'a DataSpec, reading: Reading) -> Self {
+        let schema = match run.schema.as_ref().map(Schema::content) {
+            Some(Content::Images(images)) => Some(images),
+            _ => None,
+        };
+        Self { size: run.size, fit: run.fit.unwrap_or_default(), schema, reading }
+    }
+
+    /// The scale of the run's schema, else published constants.
+    pub(crate) fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
+        self.schema.map(scale_of).or_else(|| cifar_constants(shape, classes))
+    }
+}
+
+/// Mean and deviation of a schema's channels.
+pub(crate) fn scale_of(schema: &ImageSchema) -> Normalisation {
+    let narrow = |numbers: &[f64]| numbers.iter().map(|x| *x as f32).collect();
+    Normalisation { mean: narrow(&schema.mean), std: narrow(&schema.std) }
+}
+
+/// Tells whether an image belongs to a split, where every tenth one is held out.
+pub(crate) fn is_of_split(index: usize, split: Split) -> bool {
+    (index % 10 == 9) == (split == Split::Test)
+}
+
+/// Beginning of the line on what was read: form, and images of each class.
+pub(crate) fn counted(frame: Frame, classes: &[String], labels: &[u32]) -> String {
+    let mut counts = vec![0; classes.len()];
+    // A label beyond the classes is refused later.
+    for label in labels.iter().filter(|label| (**label as usize) < classes.len()) {
+        counts[*label as usize] += 1;
+    }
+    let each: Vec<String> =
+        classes.iter().zip(counts).map(|(class, count)| format!("{class} {count}")).collect();
+    let deep = if frame.bits > 8 { format!("; {} bits a sample", frame.bits) } else { String::new() };
+    format!("{} images of {}: {}{deep}", labels.len(), frame.shape, each.join(", "))
 }
 
 /// Keys of the configuration that replace what would be derived from the training split.

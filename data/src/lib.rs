@@ -21,6 +21,7 @@ mod images;
 mod leaf;
 mod limit;
 mod noise;
+mod parquet_file;
 mod partition;
 mod picture;
 mod random;
@@ -41,11 +42,12 @@ pub use partition::{
     Division, divide, division_digest, matched, named_clients, partition, partition_held_out,
 };
 pub use random::{Rng, epoch_order, stream};
-pub use source::{Both, Source, TextKey};
+pub use source::{Both, FolderKey, Source, TextKey};
 pub use table::{
-    Described, Judged, NewRows, Predicts, Refusal, Scored, Sheet, TableKeys, TableSource, guard, unguard,
+    DateOrder, Described, Judged, NewRows, Predicts, Refusal, Scored, Sheet, TableKeys, TableSource, guard,
+    unguard,
 };
-pub use unscored::{NewImages, Unscored};
+pub use unscored::{NewImages, NewLines, Unscored};
 
 /// Stored examples of a data set, for a device that holds them itself.
 pub mod resident {

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::dataset::{Dataset, Normalisation, Store};
-use super::images::{self, NONE, Overrides, Reader};
+use super::formats::parquet::Shards;
+use super::images::{self, Form, NONE, NamedImages, Overrides, Reader, Reading};
 use super::leaf::Leaf;
 use super::table::{Described, Predicts, Rows, TableKeys, TableSource, Tables};
 use super::text::{Cut, Text};
@@ -72,6 +73,9 @@ pub enum Source {
     Folder {
         /// The folder.
         path: PathBuf,
+        /// Meaning of a level of folders more.
+        #[serde(default, skip_serializing_if = "FolderKey::is_default")]
+        key: FolderKey,
         /// Size to which images are scaled: a side, or rows and columns; default: all have one size.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         size: Option<Size>,
@@ -114,6 +118,24 @@ pub enum TextKey {
     None,
 }
 
+/// Meaning of `A/B/*` in a folder of images.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FolderKey {
+    /// `A` is a natural client, and `B` a class.
+    #[default]
+    Folder,
+    /// `A` is a class, whose images lie in further folders.
+    None,
+}
+
+impl FolderKey {
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 fn yes() -> bool {
     true
 }
@@ -143,13 +165,16 @@ pub struct Both {
 }
 
 impl Source {
-    /// Sets the owner's decisions about tables, and the encoding of texts; other sources have none.
+    /// Sets the owner's decisions about tables, the encoding of texts, and `key = "none"` of folders.
     #[must_use]
     pub fn with_keys(self, keys: &TableKeys) -> Self {
         match self {
             Self::Table(table) => Self::Table(TableSource { keys: keys.clone(), ..table }),
             Self::Text { path, key, encoding } => {
                 Self::Text { path, key, encoding: keys.encoding.clone().or(encoding) }
+            }
+            Self::Folder { path, size, mean, std, .. } if keys.key.as_deref() == Some("none") => {
+                Self::Folder { path, key: FolderKey::None, size, mean, std }
             }
             other => other,
         }
@@ -172,9 +197,9 @@ impl Source {
             (Self::Leaf { path }, _) => Leaf::read(path)?.split(run, split, path),
             (Self::Csv { .. }, Some(_)) => self.as_table().load_as(run, split),
             (Self::Csv { .. }, None) => csv::load(&self.csv().expect("it is one"), self.overrides(), split),
-            (Self::Folder { .. }, Some(Content::Images(_))) => {
+            (Self::Folder { .. } | Self::Parquet(_), Some(Content::Images(_))) => {
                 // The scale of the schema is the run's.
-                images::load(&self.folder(run).expect("it is one"), NONE, split)
+                self.with_reader(run, |reader| images::load(reader, NONE, split))
             }
             (Self::Text { path, key, encoding }, None) => {
                 let cut = Cut { key: *key, split, sequence: run.sequence };
@@ -187,7 +212,7 @@ impl Source {
             (_, Some(_)) => Err(DataError::Config {
                 key: "schema",
                 value: "that of other data".into(),
-                expected: "a schema of tables for tables, of images for folders, of text for text, and none for all \
+                expected: "a schema of tables for tables, of images for folders and Parquet, of text for text, and none for all \
                            else"
                     .into(),
             }),
@@ -244,13 +269,13 @@ impl Source {
             let run = &DataSpec { schema: run.schema.clone().or(own), ..run.clone() };
             let has_form =
                 matches!(run.schema.as_ref().map(Schema::content), None | Some(Content::Images(_)));
-            if let Some(folder) = self.folder(run).filter(|_| has_form) {
+            if let Some(folder) = self.named_images(run, Reading::Both).filter(|_| has_form) {
                 let overrides = if run.schema.is_some() { NONE } else { self.overrides() };
-                let train = images::load(&folder, overrides, Split::Train)?;
+                let train = images::load(&*folder, overrides, Split::Train)?;
                 // Held-out images have the scale of the others, which is measured once.
                 let Normalisation { mean, std } = train.normalisation().clone();
-                let overrides = Overrides { mean: Some(&mean), std: Some(&std), ..NONE };
-                let test = images::load(&folder, overrides, Split::Test)?;
+                let overrides = Overrides { mean: Some(&mean), std: Some(&std), ..overrides };
+                let test = images::load(&*folder, overrides, Split::Test)?;
                 let own = || Ok(folder.schema_of(train.normalisation())?.into());
                 let schema = run.schema.clone().map_or_else(own, Ok::<_, DataError>)?;
                 return Ok(Both { train: train.read_by(Some(schema)), test, notes: Vec::new() });
@@ -275,9 +300,9 @@ impl Source {
     /// Everything in a file or folder on which nothing was trained, where a schema says how it is read; else the
     /// held-out split.
     pub fn load_new(&self, run: &DataSpec) -> Result<Dataset, DataError> {
-        match (self, &run.schema, self.folder(run)) {
+        match (self, &run.schema, self.named_images(run, Reading::Untrained)) {
             (Self::Table(source), Some(schema), _) => Tables::open(source)?.into_dataset(schema, Rows::All),
-            (_, Some(_), Some(folder)) => images::load(&folder.untrained(), NONE, Split::Test),
+            (_, Some(_), Some(folder)) => images::load(&*folder, NONE, Split::Test),
             _ => self.load_as(run, Split::Test),
         }
     }
@@ -323,11 +348,12 @@ impl Source {
     }
 
     /// Whether it can be described for a run without a schema. An owner who gives `classes`, `mean` or `std` of a `csv`
-    /// has decided.
+    /// or of Parquet files has decided.
     pub fn can_tell(&self) -> bool {
         match self {
             Self::Table(_) | Self::Folder { .. } | Self::Text { .. } | Self::Leaf { .. } => true,
             Self::Csv { classes, mean, std, .. } => classes.is_none() && mean.is_none() && std.is_none(),
+            Self::Parquet(files) => files.can_tell(),
             _ => false,
         }
     }
@@ -362,10 +388,10 @@ impl Source {
         Tables::open(source)?.describe().map(Some)
     }
 
-    /// Describes a site's folder of images; `None` for other sources.
+    /// Describes a site's folder or Parquet files of images; `None` for other sources.
     pub fn describe_images(&self, run: &DataSpec, site: &str) -> Result<Option<ImageSite>, DataError> {
-        let Some(folder) = self.folder(run) else { return Ok(None) };
-        let train = images::load(&folder, NONE, Split::Train)?;
+        let Some(folder) = self.named_images(run, Reading::Split) else { return Ok(None) };
+        let train = images::load(&*folder, NONE, Split::Train)?;
         let Store::Pixels { shape, bytes } = &train.parts().store else { return Ok(None) };
         if (train.len() as u64) < LEAST {
             let problem = format!("{} images", train.len());
@@ -400,20 +426,25 @@ impl Source {
             Self::Digits { train, test, seed } => {
                 read(&digits::Digits { train: *train, test: *test, seed: *seed })
             }
-            _ => match self.format() {
-                Some(format) => read(format),
-                None => read(&self.folder(run).expect("tables and texts hold no images")),
+            _ => match self.named_images(run, Reading::Split) {
+                Some(images) => read(&*images),
+                None => read(self.format().expect("tables and texts hold no images")),
             },
         }
     }
 
-    fn folder<'a>(&'a self, run: &'a DataSpec) -> Option<folder::Folder<'a>> {
-        let Self::Folder { path, size, .. } = self else { return None };
-        let schema = match run.schema.as_ref().map(Schema::content) {
-            Some(Content::Images(images)) => Some(images),
+    /// The reader of images for which sites agree on a schema; CIFAR has its published constants unless the run has one.
+    fn named_images<'a>(&'a self, run: &'a DataSpec, reading: Reading) -> Option<Box<dyn NamedImages + 'a>> {
+        let form = Form::of(run, reading);
+        match self {
+            Self::Folder { path, key, size, .. } => {
+                Some(Box::new(folder::Folder::new(path, *key, Form { size: form.size.or(*size), ..form })))
+            }
+            Self::Parquet(files) if form.schema.is_some() || files.cifar().is_none() => {
+                Some(Box::new(Shards::new(files, form)))
+            }
             _ => None,
-        };
-        Some(folder::Folder::new(path, run.size.or(*size), run.fit.unwrap_or_default(), schema))
+        }
     }
 
     fn csv(&self) -> Option<csv::Table<'_>> {

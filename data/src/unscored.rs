@@ -1,14 +1,18 @@
-//! Data whose answers nobody knows: rows of a table, or images, that a trained model is to score.
+//! Data whose answers nobody knows: rows of a table, images or lines of a text that a trained model is to score.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use spec::schema::{Content, ImageSchema, Schema};
+use spec::schema::{Content, ImageSchema, Schema, TextSchema};
 
+use super::alphabet::Numbers;
 use super::augment::{Augment, Pixels};
-use super::dataset::{Dataset, DatasetParts, Normalisation, Store};
+use super::dataset::{Dataset, DatasetParts, Normalisation, Store, Tokens};
+use super::images::scale_of;
 use super::picture::{self, Decoded, Encoded, Frame};
 use super::table::{NewRows, Scored, TableKeys, guard};
+use super::text::Text;
 use super::{DataError, DataInfo, folder, limit};
 
 /// Data that a model is to score.
@@ -18,6 +22,17 @@ pub enum Unscored {
     Rows(Box<NewRows>),
     /// Images.
     Images(NewImages),
+    /// Lines of a text.
+    Lines(NewLines),
+}
+
+/// Lines of a text, of each of which the next character is asked for.
+#[derive(Debug)]
+pub struct NewLines {
+    lines: Vec<String>,
+    /// Place of each line's last character in its window.
+    ends: Vec<usize>,
+    inputs: Dataset,
 }
 
 /// Images of a folder and of those in it, or one file.
@@ -29,19 +44,15 @@ pub struct NewImages {
 }
 
 impl Unscored {
-    /// Reads what a model of this schema can score.
+    /// Reads what a model of this schema can score; one of text sees `sequence` characters.
     ///
     /// # Errors
     /// If the data are not of the schema's kind, or cannot be read.
-    pub fn read(path: &Path, keys: &TableKeys, schema: &Schema) -> Result<Self, DataError> {
+    pub fn read(path: &Path, keys: &TableKeys, schema: &Schema, sequence: usize) -> Result<Self, DataError> {
         match schema.content() {
             Content::Table(_) => NewRows::read(path, keys, schema).map(Box::new).map(Self::Rows),
             Content::Images(images) => NewImages::read(path, images).map(Self::Images),
-            Content::Text(_) => Err(DataError::Config {
-                key: "schema",
-                value: "that of text, each character of which is predicted from those before it".into(),
-                expected: "one of a table or of images".into(),
-            }),
+            Content::Text(text) => NewLines::read(path, keys, text, sequence).map(Self::Lines),
         }
     }
 
@@ -50,6 +61,7 @@ impl Unscored {
         match self {
             Self::Rows(rows) => rows.inputs(),
             Self::Images(images) => &images.inputs,
+            Self::Lines(lines) => &lines.inputs,
         }
     }
 
@@ -58,7 +70,8 @@ impl Unscored {
     pub fn with_columns(&self, names: &[String], cells: &dyn Fn(usize) -> Vec<Scored>) -> Vec<u8> {
         match self {
             Self::Rows(rows) => rows.with_columns(names, cells),
-            Self::Images(images) => images.with_columns(names, cells),
+            Self::Images(images) => table("file", &images.names, names, cells),
+            Self::Lines(lines) => table("text", &lines.lines, names, cells),
         }
     }
 }
@@ -83,10 +96,8 @@ impl Encoded for Files {
 impl NewImages {
     fn read(path: &Path, schema: &ImageSchema) -> Result<Self, DataError> {
         let files = if path.is_dir() {
-            let mut files = folder::images(path)?;
-            for name in folder::folders(path)? {
-                files.extend(folder::images(&path.join(name))?);
-            }
+            let mut files = folder::images(path, &mut BTreeMap::new())?;
+            files.sort_by_key(|file| file.parent() != Some(path));
             files
         } else {
             vec![path.to_owned()]
@@ -94,10 +105,10 @@ impl NewImages {
         if files.is_empty() {
             return Err(DataError::missing(path, "an image"));
         }
-        let ImageSchema { channels, height, width, fit, bits, .. } = *schema;
-        let shape = Pixels { channels, height, width };
+        let frame = Frame::of_schema(schema);
+        let shape @ Pixels { channels, height, width } = frame.shape;
         let files = Files(files);
-        let Decoded { kept, pixels, damaged, .. } = picture::decode_all(&files, Frame { shape, fit, bits })?;
+        let Decoded { kept, pixels, damaged, .. } = picture::decode_all(&files, frame)?;
         let shown = |index: usize| {
             let file = &files.0[index];
             file.strip_prefix(path).ok().filter(|below| !below.as_os_str().is_empty()).unwrap_or(file)
@@ -108,28 +119,70 @@ impl NewImages {
         if !bad.is_empty() {
             line += &["; warning: cannot be read: ", &bad.join(", ")].concat();
         }
-        let narrow = |numbers: &[f64]| numbers.iter().map(|x| *x as f32).collect();
         let inputs = Dataset::new(DatasetParts {
             info: DataInfo::Images { channels, height, width, classes: schema.classes.len() },
             store: Store::Pixels { shape, bytes: pixels },
             labels: vec![0; names.len()],
             keys: None,
-            normalisation: Normalisation { mean: narrow(&schema.mean), std: narrow(&schema.std) },
+            normalisation: scale_of(schema),
             augment: Augment::NONE,
         });
         Ok(Self { names, inputs: inputs.read_as(line) })
     }
+}
 
-    fn with_columns(&self, names: &[String], cells: &dyn Fn(usize) -> Vec<Scored>) -> Vec<u8> {
-        let mut writer = csv::Writer::from_writer(Vec::new());
-        let mut write = |cells: Vec<String>| {
-            writer.write_record(cells).expect("memory takes rows of one length");
-        };
-        write(std::iter::once("file".to_owned()).chain(names.iter().cloned()).collect());
-        for (row, file) in self.names.iter().enumerate() {
-            let scored = cells(row).into_iter().map(|cell| cell.shown('.'));
-            write(std::iter::once(guard(file).into_owned()).chain(scored).collect());
+impl NewLines {
+    fn read(path: &Path, keys: &TableKeys, schema: &TextSchema, sequence: usize) -> Result<Self, DataError> {
+        let text = Text::read_all(path, keys.encoding.as_deref())?;
+        let lines: Vec<String> = text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
+        // A window has one character more, which is predicted.
+        let window = sequence + 1;
+        if lines.is_empty() || sequence == 0 || u32::try_from(lines.len().saturating_mul(window)).is_err() {
+            let expected = format!("1 to {} of them", u32::MAX as usize / window);
+            return Err(DataError::malformed(path, format!("{} lines", lines.len()), expected));
         }
-        writer.into_inner().expect("memory takes every record")
+        let numbers = Numbers::new(schema);
+        let (mut tokens, mut ends) = (Vec::new(), Vec::new());
+        for (at, line) in lines.iter().enumerate() {
+            let skipped = line.chars().count().saturating_sub(sequence);
+            tokens.extend(line.chars().skip(skipped).map(|character| numbers.of(character)));
+            ends.push(tokens.len() - at * window - 1);
+            // No prediction depends on what follows it.
+            tokens.resize((at + 1) * window, 0);
+        }
+        let starts = (0..lines.len()).map(|at| (at * window) as u32).collect();
+        let inputs = Dataset::new(DatasetParts {
+            info: DataInfo::Text { vocabulary: schema.vocabulary(), sequence },
+            store: Store::Windows { sequence, tokens: Tokens::Wide(tokens), starts },
+            labels: Vec::new(),
+            keys: None,
+            normalisation: Normalisation { mean: Vec::new(), std: Vec::new() },
+            augment: Augment::NONE,
+        });
+        let inputs = inputs.read_as(format!(
+            "{} lines, of each the last {sequence} characters; {}",
+            lines.len(),
+            text.line(schema)
+        ));
+        Ok(Self { lines, ends, inputs })
     }
+
+    /// Place of each line's last character in its window: the prediction there is the one that is asked for.
+    pub fn ends(&self) -> &[usize] {
+        &self.ends
+    }
+}
+
+/// A table with a column called `first` that holds these texts, and then the `names` with their `cells`.
+fn table(first: &str, texts: &[String], names: &[String], cells: &dyn Fn(usize) -> Vec<Scored>) -> Vec<u8> {
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    let mut write = |cells: Vec<String>| {
+        writer.write_record(cells).expect("memory takes rows of one length");
+    };
+    write(std::iter::once(first.to_owned()).chain(names.iter().cloned()).collect());
+    for (row, text) in texts.iter().enumerate() {
+        let scored = cells(row).into_iter().map(|cell| cell.shown('.'));
+        write(std::iter::once(guard(text).into_owned()).chain(scored).collect());
+    }
+    writer.into_inner().expect("memory takes every record")
 }

@@ -258,7 +258,13 @@ fn a_folder_must_be_writable_and_have_space() {
 #[test]
 fn data_that_is_not_there_is_named() {
     let mut report = Report::new("worker");
-    let source = Source::Folder { path: "no/such/folder".into(), size: None, mean: None, std: None };
+    let source = Source::Folder {
+        path: "no/such/folder".into(),
+        key: data::FolderKey::default(),
+        size: None,
+        mean: None,
+        std: None,
+    };
     disk::data_sets(&mut report, &BTreeMap::from([("xrays".to_owned(), source)]));
     assert_bad(&report.findings, "worker data `xrays`", Verdict::Fail, "no/such/folder", "[data.xrays]");
 }

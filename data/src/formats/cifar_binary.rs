@@ -75,7 +75,7 @@ impl Reader for CifarBinary {
             let bytes = limit::read_whole(&path, limit::PIXELS)?;
             parse(&bytes, classes, &path, &mut raw)?;
         }
-        Ok(raw)
+        Ok(raw.summed_up())
     }
 
     /// Fixed by the format; that the file is there is still checked.

@@ -3,6 +3,7 @@
 //! A header declares sizes; nothing is allocated from them. The payload is read as far as it goes and
 //! then compared with the declaration.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -14,16 +15,17 @@ use crate::dataset::Normalisation;
 use crate::detect::folder_name;
 use crate::images::{Detected, Format, Overrides, RawImages, Reader, first_existing};
 use crate::unpack::Unpacked;
-use crate::{DataError, Source, Split, limit};
+use crate::{DataError, Source, Split, folder, limit};
 
 /// The registry's row.
 pub(crate) const FORMAT: Format = Format { files: "train-images-idx3-ubyte[.gz] (MNIST)", detect };
 
-/// A folder with `{train,t10k}-{images-idx3,labels-idx1}-ubyte`, each plain or `.gz` (MNIST).
+/// A folder with `{train,t10k}-{images-idx3,labels-idx1}-ubyte`, each plain or `.gz` (MNIST), or with a
+/// name in front of them and `test` (EMNIST).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Idx {
-    /// The folder.
+    /// The folder; where it holds several sets, the file of training images of one.
     pub path: PathBuf,
     /// Number of labels; default: the largest training label plus one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -36,15 +38,55 @@ pub struct Idx {
     pub std: Option<Vec<f32>>,
 }
 
-/// Recognises `MNIST/raw` and `FashionMNIST/raw`, too: torchvision leaves them below the folder that it is given.
+/// Recognises `MNIST/raw` and `EMNIST/raw`, too: torchvision leaves them below the folder that it is given.
 fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
-    let is_one = |folder: &Path| first_existing(folder, &names(Split::Train, "images", 3)).is_ok();
-    let source = |path: &Path| Source::Idx(Idx { path: path.to_owned(), ..Idx::default() });
-    if is_one(path) {
-        return Some(Ok(("mnist".into(), source(path))));
+    let has_set = |path: &Path| !sets(path, &["train"]).is_empty();
+    let named = |path: &Path, otherwise: String| {
+        let idx = Idx { path: path.to_owned(), ..Idx::default() };
+        let set = idx.set()?;
+        let name = if set.is_empty() { otherwise } else { set.trim_end_matches(['-', '_']).to_owned() };
+        Ok((name, Source::Idx(idx)))
+    };
+    if has_set(path) {
+        return Some(named(path, "mnist".into()));
     }
-    let below = entries.iter().find(|entry| is_one(&entry.join("raw")))?;
-    Some(Ok((folder_name(below).to_lowercase(), source(&below.join("raw")))))
+    let raw = |entry: &Path| if entry.ends_with("raw") { entry.to_owned() } else { entry.join("raw") };
+    let below = raw(entries.iter().find(|entry| has_set(&raw(entry)))?);
+    Some(named(&below, folder_name(below.parent()?).to_lowercase()))
+}
+
+/// Beginnings of the names of files with images of these splits, such as `emnist-digits-`: of a file, or in a folder.
+fn sets(path: &Path, splits: &[&str]) -> BTreeSet<String> {
+    let files = if path.is_file() { vec![path.to_owned()] } else { folder::entries(path).unwrap_or_default() };
+    let set = |file: &PathBuf| {
+        let name = file.file_name()?.to_str().filter(|name| !name.starts_with('.') && file.is_file())?;
+        endings(splits, "images", 3).iter().find_map(|ending| name.strip_suffix(ending)).map(str::to_owned)
+    };
+    files.iter().filter_map(set).collect()
+}
+
+impl Idx {
+    /// Beginning of the names of its files.
+    fn set(&self) -> Result<String, DataError> {
+        let mut sets = sets(&self.path, &["train", "t10k", "test"]);
+        if sets.len() < 2 || sets.contains("") {
+            return Ok(sets.pop_first().unwrap_or_default());
+        }
+        let names: Vec<&str> = sets.iter().map(|set| set.trim_end_matches('-')).collect();
+        let expected = format!("the path of one set's file, such as {}-train-images-idx3-ubyte", names[0]);
+        Err(DataError::malformed(&self.path, format!("holds the sets {}", names.join(", ")), expected))
+    }
+
+    fn file(&self, split: Split, what: &str, rank: u8) -> Result<PathBuf, DataError> {
+        let set = self.set()?;
+        let splits: &[&str] = match split {
+            Split::Train => &["train"],
+            Split::Test if set.is_empty() => &["t10k"],
+            Split::Test => &["test", "t10k"],
+        };
+        let names: Vec<String> = endings(splits, what, rank).iter().map(|ending| format!("{set}{ending}")).collect();
+        first_existing(self.path.parent().filter(|_| self.path.is_file()).unwrap_or(&self.path), &names)
+    }
 }
 
 impl Reader for Idx {
@@ -53,21 +95,21 @@ impl Reader for Idx {
     }
 
     fn images(&self, split: Split) -> Result<RawImages, DataError> {
-        let path = first_existing(&self.path, &names(split, "images", 3))?;
+        let path = self.file(split, "images", 3)?;
         let array = read(&path, 3)?;
         let shape = shape_of(&path, &array.dims)?;
         let labels = self.labels(split)?;
         if labels.len() != array.dims[0] {
-            let other = first_existing(&self.path, &names(split, "labels", 1))?;
+            let other = self.file(split, "labels", 1)?;
             let problem =
                 format!("{} images, but {} labels in {}", array.dims[0], labels.len(), other.display());
             return Err(DataError::malformed(&path, problem, "one label per image"));
         }
-        Ok(RawImages::new(shape, array.values, labels))
+        Ok(RawImages::new(shape, array.values, labels).summed_up())
     }
 
     fn labels(&self, split: Split) -> Result<Vec<u32>, DataError> {
-        let path = first_existing(&self.path, &names(split, "labels", 1))?;
+        let path = self.file(split, "labels", 1)?;
         let labels = read(&path, 1)?.values;
         if labels.is_empty() {
             return Err(DataError::malformed(&path, "no label", "at least one"));
@@ -76,7 +118,7 @@ impl Reader for Idx {
     }
 
     fn shape(&self) -> Result<Pixels, DataError> {
-        let path = first_existing(&self.path, &names(Split::Train, "images", 3))?;
+        let path = self.file(Split::Train, "images", 3)?;
         shape_of(&path, &header(&mut open(&path)?, &path, 3)?)
     }
 
@@ -94,14 +136,10 @@ impl Reader for Idx {
     }
 }
 
-/// Names under which distributors ship the same file.
-fn names(split: Split, what: &str, rank: u8) -> Vec<String> {
-    let split = match split {
-        Split::Train => "train",
-        Split::Test => "t10k",
-    };
-    let forms = ["-", "."].map(|mark| format!("{split}-{what}{mark}idx{rank}-ubyte"));
-    forms.iter().flat_map(|form| [form.clone(), format!("{form}.gz")]).collect()
+/// Endings of the names under which distributors ship the same file.
+fn endings(splits: &[&str], what: &str, rank: u8) -> Vec<String> {
+    let forms = splits.iter().flat_map(|split| ["-", "."].map(|mark| format!("{split}-{what}{mark}idx{rank}-ubyte")));
+    forms.flat_map(|form| [form.clone(), format!("{form}.gz")]).collect()
 }
 
 #[derive(Debug, PartialEq)]

@@ -1,33 +1,35 @@
-//! Parquet in the Hugging Face image layout: a struct column with encoded images, a label column.
-//!
-//! Two columns are read, so the plain column reader does; arrow would be a large dependency for that.
+//! Parquet in the Hugging Face image layout: a struct column with encoded images, a column that numbers their classes,
+//! and metadata that names these. Sites whose classes are numbered in another order map them by name.
 
 use std::borrow::Cow;
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use parquet::basic::Type;
-use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
-use parquet::data_type::{ByteArray, DataType};
-use parquet::errors::ParquetError;
-use parquet::file::metadata::RowGroupMetaData;
-use parquet::file::reader::{FileReader, SerializedFileReader};
-
+use parquet::data_type::ByteArray;
 use serde::{Deserialize, Serialize};
-use spec::Fit;
+use spec::{DataSpec, Fit, schema::fold};
 
 use crate::augment::Pixels;
+use crate::dataset::Normalisation;
 use crate::detect::folder_name;
-use crate::images::{Detected, Format, MAX_CLASSES, NONE, Overrides, RawImages, Reader};
+use crate::images::{
+    Detected, Form, Format, NamedImages, Overrides, RawImages, Reader, Reading, counted, is_of_split,
+};
+use crate::parquet_file::ParquetFile;
 use crate::picture::{Decoded, Encoded, Frame};
-use crate::unpack::is_endless;
-use crate::{DataError, Source, Split, folder, picture};
+use crate::{DataError, Source, Split, folder, picture, table};
 
 /// The registry's row.
 pub(crate) const FORMAT: Format = Format { files: "train-*.parquet (Hugging Face images)", detect };
 
-/// A folder with `train-*.parquet` and `test-*.parquet` in the Hugging Face image layout: a struct
-/// column with a `bytes` field (JPEG or PNG, all of one size) and an integer label column.
+/// First and last class of CIFAR's sets, and their number.
+const CIFAR: [(&str, &str, usize); 2] = [("airplane", "truck", 10), ("apple", "worm", 100)];
+
+/// A folder with `train-*.parquet` and `test-*.parquet` (or `validation`) in the Hugging Face image layout: a struct
+/// column with a `bytes` field and an integer label column. The files may lie in one folder below it, such as `data`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Parquet {
@@ -51,41 +53,96 @@ pub struct Parquet {
 }
 
 fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
-    let is_one = entries.iter().any(|entry| belongs(entry, Split::Train));
-    is_one.then(|| Parquet { path: path.to_owned(), ..Parquet::default() }.named())
+    let source = Parquet { path: path.to_owned(), ..Parquet::default() };
+    let first = source.files(Split::Train).ok()?.into_iter().next()?;
+    let has_text = entries.iter().any(|entry| entry.extension().is_some_and(|ending| ending == "txt"));
+    let has_others = || has_text || !table::files(path).unwrap_or_default().is_empty() || folder::is_set(path).unwrap_or(false);
+    if first.parent() != Some(path) && has_others() {
+        return None;
+    }
+    match ParquetFile::open(&first) {
+        // It is a table.
+        Ok(file) if !file.has_bytes() => None,
+        Ok(_) => {
+            let name = source.cifar().map_or_else(|| folder_name(path), |classes| format!("cifar{classes}"));
+            Some(Ok((name, Source::Parquet(source))))
+        }
+        Err(error) => Some(Err(error)),
+    }
 }
 
-/// Records that one call to the column reader asks for.
-const CHUNK: usize = 1024;
+/// The files of a split in a folder, in order: `train-*.parquet`, `train.parquet` or `train/*.parquet`.
+fn files_in(folder: &Path, split: &str) -> Vec<PathBuf> {
+    let parquet = |folder: &Path| {
+        let files = folder::entries(folder).unwrap_or_default().into_iter();
+        files.filter(|file| table::is_parquet(file))
+    };
+    let belongs = |file: &PathBuf| {
+        let name = file.file_stem().unwrap_or_default().to_string_lossy();
+        name.split('-').next() == Some(split)
+    };
+    parquet(folder).filter(belongs).chain(parquet(&folder.join(split))).collect()
+}
 
 impl Parquet {
-    /// Names the data set: 32×32 colour images of 10 or 100 classes are CIFAR's.
-    fn named(self) -> Result<(String, Source), DataError> {
-        let classes = NONE.classes(&self.path, || self.labels(Split::Train))?;
-        let name = match (self.shape()?, classes) {
-            (Pixels { channels: 3, height: 32, width: 32 }, 10 | 100) => format!("cifar{classes}"),
-            _ => folder_name(&self.path),
-        };
-        Ok((name, Source::Parquet(self)))
+    /// Number of classes, if it is CIFAR by their names, or without names by that of its folder.
+    pub(crate) fn cifar(&self) -> Option<usize> {
+        if let Some(names) = self.names() {
+            let ends = (names.first()?.as_str(), names.last()?.as_str(), names.len());
+            return CIFAR.contains(&ends).then_some(names.len());
+        }
+        let name = folder_name(&self.path).to_lowercase().replace(['-', '_'], "");
+        [100, 10].into_iter().find(|classes| name.contains(&format!("cifar{classes}")))
+    }
+
+    /// Tells whether classes and scale are left to a run's schema.
+    pub(crate) fn can_tell(&self) -> bool {
+        self.classes.is_none() && self.mean.is_none() && self.std.is_none() && self.cifar().is_none()
+    }
+
+    /// Names of the classes in the first file, if it has any.
+    fn names(&self) -> Option<Vec<String>> {
+        let files = self.files(Split::Train).or_else(|_| self.files(Split::Test)).ok()?;
+        let file = ParquetFile::open(files.first()?).ok()?;
+        file.class_names(self.label_column(&file).ok()?)
     }
 
     /// The files of a split, in order.
     fn files(&self, split: Split) -> Result<Vec<PathBuf>, DataError> {
-        let mut files = folder::entries(&self.path)?;
-        files.retain(|file| belongs(file, split));
-        if files.is_empty() {
-            return Err(DataError::missing(&self.path, format!("{}-*.parquet", prefix(split))));
+        let names: &[&str] = if split == Split::Train { &["train"] } else { &folder::HELD_OUT };
+        let found = |folder: &Path| {
+            let all = names.iter().map(|name| files_in(folder, name));
+            let all: Vec<Vec<PathBuf>> = all.filter(|files| !files.is_empty()).collect();
+            // Competitions number all classes of `test` with −1, and publish those of `validation`.
+            let labelled = all.iter().find(|files| all.len() == 1 || self.labels_in(&files[..1]).is_ok());
+            labelled.or(all.first()).cloned()
+        };
+        if let Some(files) = found(&self.path) {
+            return Ok(files);
         }
-        Ok(files)
+        let mut below = folder::folders(&self.path)?.into_iter().filter_map(|name| found(&self.path.join(name)));
+        match (below.next(), below.next()) {
+            (Some(files), None) => Ok(files),
+            _ => Err(DataError::missing(&self.path, format!("{}-*.parquet", names[0]))),
+        }
     }
 
-    fn image_column(&self, file: &Table) -> Result<usize, DataError> {
+    fn labels_in(&self, files: &[PathBuf]) -> Result<Vec<u32>, DataError> {
+        let mut labels = Vec::new();
+        for path in files {
+            let file = ParquetFile::open(path)?;
+            labels.extend(file.labels(self.label_column(&file)?)?);
+        }
+        Ok(labels)
+    }
+
+    fn image_column(&self, file: &ParquetFile) -> Result<usize, DataError> {
         let names = self.image.as_deref().map_or_else(|| vec!["img", "image"], |name| vec![name]);
         let paths = names.iter().flat_map(|n| [format!("{n}.bytes"), (*n).to_owned()]);
         file.column(&paths.collect::<Vec<_>>(), &[Type::BYTE_ARRAY])
     }
 
-    fn label_column(&self, file: &Table) -> Result<usize, DataError> {
+    fn label_column(&self, file: &ParquetFile) -> Result<usize, DataError> {
         let names = self.label.as_deref();
         let names = names.map_or_else(|| vec!["label", "labels", "fine_label"], |name| vec![name]);
         let paths: Vec<String> = names.into_iter().map(str::to_owned).collect();
@@ -93,46 +150,23 @@ impl Parquet {
     }
 }
 
+/// The files as a run without demands reads them.
 impl Reader for Parquet {
     fn path(&self) -> &Path {
         &self.path
     }
 
     fn images(&self, split: Split) -> Result<RawImages, DataError> {
-        let labels = self.labels(split)?;
-        let mut encoded = Vec::with_capacity(labels.len());
-        // First row of each file, to say where a faulty image is.
-        let mut origins = Vec::new();
-        for path in self.files(split)? {
-            let file = Table::open(&path)?;
-            let bytes = file.bytes(self.image_column(&file)?, usize::MAX)?;
-            origins.push((encoded.len(), path));
-            encoded.extend(bytes);
-        }
-        if encoded.len() != labels.len() {
-            let problem = format!("{} images for {} labels", encoded.len(), labels.len());
-            return Err(DataError::malformed(&self.path, problem, "columns of equal length"));
-        }
-        let rows = Rows { encoded, origins };
-        // The full range of 16-bit samples, so that both splits are alike.
-        let frame = Frame::of(&rows, None, Fit::Crop, Some(16))?;
-        let Decoded { kept, pixels, .. } = picture::decode_all(&rows, frame)?;
-        let labels = kept.iter().map(|&row| labels[row]).collect();
-        Ok(RawImages::new(frame.shape, pixels, labels))
+        Shards::new(self, Form::of(&DataSpec::default(), Reading::Split)).images(split)
     }
 
     fn labels(&self, split: Split) -> Result<Vec<u32>, DataError> {
-        let mut labels = Vec::new();
-        for path in self.files(split)? {
-            let file = Table::open(&path)?;
-            labels.extend(file.labels(self.label_column(&file)?)?);
-        }
-        Ok(labels)
+        self.labels_in(&self.files(split)?)
     }
 
     fn shape(&self) -> Result<Pixels, DataError> {
         for path in self.files(Split::Train)? {
-            let file = Table::open(&path)?;
+            let file = ParquetFile::open(&path)?;
             if let Some(first) = file.bytes(self.image_column(&file)?, 1)?.first() {
                 let first = Rows { encoded: vec![first.clone()], origins: vec![(0, path.clone())] };
                 return Ok(Frame::of(&first, None, Fit::Crop, Some(16))?.shape);
@@ -143,6 +177,151 @@ impl Reader for Parquet {
 
     fn overrides(&self) -> Overrides<'_> {
         Overrides { classes: self.classes, mean: self.mean.as_deref(), std: self.std.as_deref() }
+    }
+}
+
+/// The files and the form that a run gives their images.
+pub(crate) struct Shards<'a> {
+    source: &'a Parquet,
+    form: Form<'a>,
+    frame: OnceLock<Frame>,
+}
+
+impl<'a> Shards<'a> {
+    pub(crate) fn new(source: &'a Parquet, form: Form<'a>) -> Self {
+        Self { source, form, frame: OnceLock::new() }
+    }
+
+    /// The split whose files are read for one, and whether they hold both.
+    fn origin(&self, split: Split) -> (Split, bool) {
+        match self.form.reading {
+            Reading::Both | Reading::Untrained if self.source.files(Split::Test).is_err() => {
+                (Split::Train, self.form.reading == Reading::Both)
+            }
+            _ => (split, false),
+        }
+    }
+
+    fn rows(&self, split: Split) -> Result<Rows, DataError> {
+        let mut rows = Rows { encoded: Vec::new(), origins: Vec::new() };
+        for path in self.source.files(split)? {
+            let file = ParquetFile::open(&path)?;
+            rows.origins.push((rows.encoded.len(), path));
+            rows.encoded.extend(file.bytes(self.source.image_column(&file)?, usize::MAX)?);
+        }
+        Ok(rows)
+    }
+
+    /// The class of each row, by its name where the run or the first file has an order of its own.
+    fn mapped(&self, split: Split) -> Result<Vec<u32>, DataError> {
+        let classes = self.form.schema.map(|schema| schema.classes.clone()).or_else(|| self.source.names());
+        let Some(classes) = classes else { return self.source.labels(split) };
+        let numbers: BTreeMap<String, u32> = classes.iter().map(|class| fold(class)).zip(0..).collect();
+        let mut labels = Vec::new();
+        for path in self.source.files(split)? {
+            let file = ParquetFile::open(&path)?;
+            let column = self.source.label_column(&file)?;
+            let names = file.class_names(column).unwrap_or_default();
+            for label in file.labels(column)? {
+                let name = name_of(&names, label as usize);
+                // Names that differ in case alone keep their numbers.
+                let same = (classes.get(label as usize) == Some(&name)).then_some(label);
+                labels.push(same.or_else(|| numbers.get(&fold(&name)).copied()).ok_or_else(|| {
+                    let expected = format!("one of {}", classes.join(", "));
+                    DataError::malformed(&path, format!("has a class {name}"), expected)
+                })?);
+            }
+        }
+        Ok(labels)
+    }
+
+    /// The form of the run, or of these training images.
+    fn frame_by(&self, rows: &Rows) -> Result<Frame, DataError> {
+        if let Some(known) = self.form.schema.map(Frame::of_schema).or(self.frame.get().copied()) {
+            return Ok(known);
+        }
+        let frame = Frame::of(rows, self.form.size, self.form.fit, None)?;
+        Ok(*self.frame.get_or_init(|| frame))
+    }
+}
+
+/// Name of a class; its number where it has none.
+fn name_of(names: &[String], class: usize) -> String {
+    names.get(class).cloned().unwrap_or_else(|| class.to_string())
+}
+
+impl NamedImages for Shards<'_> {
+    fn classes(&self) -> Result<Vec<String>, DataError> {
+        if let Some(schema) = self.form.schema {
+            return Ok(schema.classes.clone());
+        }
+        let labels = || match self.mapped(Split::Train) {
+            Err(DataError::Missing { .. }) => self.mapped(Split::Test),
+            labels => labels,
+        };
+        let count = self.source.overrides().classes(&self.source.path, labels)?;
+        let names = self.source.names().unwrap_or_default();
+        Ok((0..count).map(|class| name_of(&names, class)).collect())
+    }
+
+    fn frame(&self) -> Result<Frame, DataError> {
+        if let Some(known) = self.form.schema.map(Frame::of_schema).or(self.frame.get().copied()) {
+            return Ok(known);
+        }
+        match self.rows(Split::Train) {
+            // A coordinator may hold the test images alone.
+            Err(DataError::Missing { .. }) => self.frame_by(&self.rows(Split::Test)?),
+            rows => self.frame_by(&rows?),
+        }
+    }
+}
+
+impl Reader for Shards<'_> {
+    fn path(&self) -> &Path {
+        &self.source.path
+    }
+
+    fn images(&self, split: Split) -> Result<RawImages, DataError> {
+        let (origin, holds_both) = self.origin(split);
+        let labels = self.mapped(origin)?;
+        let rows = self.rows(origin)?;
+        let frame = if origin == Split::Train { self.frame_by(&rows)? } else { self.frame()? };
+        let Decoded { mut kept, mut pixels, damaged, .. } = picture::decode_all(&rows, frame)?;
+        if holds_both {
+            let images = pixels.chunks_exact(frame.shape.len()).zip(&kept);
+            let chosen = images.filter(|(_, row)| is_of_split(**row, split));
+            pixels = chosen.flat_map(|(image, _)| image).copied().collect();
+            kept.retain(|row| is_of_split(*row, split));
+        }
+        let labels: Vec<u32> = kept.iter().map(|&row| labels[row]).collect();
+        if labels.is_empty() {
+            return Err(DataError::malformed(self.path(), format!("no image for {split:?}"), "at least one"));
+        }
+        let mut line = counted(frame, &self.classes()?, &labels);
+        if let Some((row, _)) = damaged.first() {
+            let _ = write!(line, "; warning: {} cannot be read (the first in row {row})", damaged.len());
+        }
+        if holds_both {
+            line += "; every tenth image is held out";
+        }
+        Ok(RawImages { line: Some(line), ..RawImages::new(frame.shape, pixels, labels) })
+    }
+
+    fn labels(&self, split: Split) -> Result<Vec<u32>, DataError> {
+        self.mapped(split)
+    }
+
+    fn shape(&self) -> Result<Pixels, DataError> {
+        Ok(self.frame()?.shape)
+    }
+
+    fn fixed_classes(&self) -> Result<Option<usize>, DataError> {
+        let has_training = || self.source.classes.is_some() || self.source.files(Split::Train).is_ok();
+        (self.form.schema.is_some() || has_training()).then(|| Ok(self.classes()?.len())).transpose()
+    }
+
+    fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
+        self.form.constants(shape, classes)
     }
 }
 
@@ -165,169 +344,5 @@ impl Encoded for Rows {
     fn blame(&self, index: usize, problem: String, expected: String) -> DataError {
         let origin = self.origins.iter().rfind(|(first, _)| *first <= index).expect("a split has a file");
         DataError::malformed(&origin.1, format!("row {}: {problem}", index - origin.0), expected)
-    }
-}
-
-fn prefix(split: Split) -> &'static str {
-    match split {
-        Split::Train => "train",
-        Split::Test => "test",
-    }
-}
-
-/// Whether a file is one of a split.
-fn belongs(file: &Path, split: Split) -> bool {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    name.starts_with(&format!("{}-", prefix(split))) && file.extension().is_some_and(|e| e == "parquet")
-}
-
-/// Error that reports a panic of the decoder.
-fn gave_up<T>() -> Result<T, ParquetError> {
-    Err(ParquetError::General("the Parquet decoder broke down".into()))
-}
-
-/// One open file.
-struct Table {
-    path: PathBuf,
-    reader: SerializedFileReader<File>,
-}
-
-impl Table {
-    fn open(path: &Path) -> Result<Self, DataError> {
-        let file = File::open(path).map_err(DataError::read(path))?;
-        let length = file.metadata().map_err(DataError::read(path))?.len();
-        let opened = picture::guarded(|| SerializedFileReader::new(file)).unwrap_or_else(gave_up);
-        let reader = opened.map_err(|e| DataError::malformed(path, e.to_string(), "a Parquet file"))?;
-        let table = Self { path: path.to_owned(), reader };
-        table.check_extents(length)?;
-        Ok(table)
-    }
-
-    /// The decoder trusts the footer's offsets and sizes, so they are compared with the file first.
-    fn check_extents(&self, length: u64) -> Result<(), DataError> {
-        for chunk in self.reader.metadata().row_groups().iter().flat_map(RowGroupMetaData::columns) {
-            let start = chunk.dictionary_page_offset().unwrap_or_else(|| chunk.data_page_offset());
-            let end = start.checked_add(chunk.compressed_size());
-            let inside = |at: i64| u64::try_from(at).is_ok_and(|at| at <= length);
-            if !(inside(start) && end.is_some_and(|end| end >= start && inside(end))) {
-                let problem = format!("column {} lies outside the file", chunk.column_path().string());
-                return Err(DataError::malformed(
-                    &self.path,
-                    problem,
-                    format!("offsets within {length} bytes"),
-                ));
-            }
-            let [packed, unpacked] =
-                [chunk.compressed_size(), chunk.uncompressed_size()].map(|size| u64::try_from(size).unwrap_or(0));
-            if is_endless(packed, unpacked) {
-                let problem = format!("column {} becomes {unpacked} bytes when unpacked", chunk.column_path().string());
-                return Err(DataError::malformed(&self.path, problem, format!("hardly more than its {packed}")));
-            }
-        }
-        Ok(())
-    }
-
-    fn broken(&self, error: &ParquetError) -> DataError {
-        DataError::malformed(&self.path, error.to_string(), "a sound Parquet file")
-    }
-
-    /// A complete column has as many values as the footer says.
-    fn check_count(&self, found: usize) -> Result<(), DataError> {
-        let declared = self.reader.metadata().file_metadata().num_rows();
-        if i64::try_from(found) == Ok(declared) {
-            return Ok(());
-        }
-        Err(DataError::malformed(
-            &self.path,
-            format!("a column of {found} values"),
-            format!("{declared} rows"),
-        ))
-    }
-
-    /// Index of the leaf column with one of the `paths` and `types`.
-    fn column(&self, paths: &[String], types: &[Type]) -> Result<usize, DataError> {
-        let columns = self.reader.metadata().file_metadata().schema_descr().columns();
-        let suits = |path: &String| {
-            columns.iter().position(|column| {
-                let typed = types.contains(&column.physical_type()) && column.max_rep_level() == 0;
-                typed && column.path().string() == *path
-            })
-        };
-        paths.iter().find_map(suits).ok_or_else(|| {
-            let found: Vec<String> =
-                columns.iter().map(|c| format!("{} ({})", c.path().string(), c.physical_type())).collect();
-            let types: Vec<String> = types.iter().map(Type::to_string).collect();
-            let expected = format!("a column {} of type {}", paths.join(" or "), types.join(" or "));
-            DataError::malformed(&self.path, format!("columns {}", found.join(", ")), expected)
-        })
-    }
-
-    /// Up to `most` values of a byte column.
-    fn bytes(&self, column: usize, most: usize) -> Result<Vec<ByteArray>, DataError> {
-        let mut values = Vec::new();
-        for group in 0..self.reader.num_row_groups() {
-            if values.len() < most
-                && let ColumnReader::ByteArrayColumnReader(reader) = self.chunk(group, column)?
-            {
-                self.drain(reader, most, &mut values)?;
-            }
-        }
-        if most == usize::MAX {
-            self.check_count(values.len())?;
-        }
-        Ok(values)
-    }
-
-    fn labels(&self, column: usize) -> Result<Vec<u32>, DataError> {
-        let mut labels: Vec<i64> = Vec::new();
-        for group in 0..self.reader.num_row_groups() {
-            match self.chunk(group, column)? {
-                ColumnReader::Int64ColumnReader(reader) => self.drain(reader, usize::MAX, &mut labels)?,
-                ColumnReader::Int32ColumnReader(reader) => {
-                    let mut narrow = Vec::new();
-                    self.drain(reader, usize::MAX, &mut narrow)?;
-                    labels.extend(narrow.into_iter().map(i64::from));
-                }
-                _ => {}
-            }
-        }
-        self.check_count(labels.len())?;
-        let check = |(row, label): (usize, i64)| {
-            let valid = u32::try_from(label).ok().filter(|&l| (l as usize) < MAX_CLASSES);
-            valid.ok_or_else(|| {
-                let expected = format!("a label from 0 to {}", MAX_CLASSES - 1);
-                DataError::malformed(&self.path, format!("row {row}: label {label}"), expected)
-            })
-        };
-        labels.into_iter().enumerate().map(check).collect()
-    }
-
-    fn chunk(&self, group: usize, column: usize) -> Result<ColumnReader, DataError> {
-        let open = || self.reader.get_row_group(group)?.get_column_reader(column);
-        picture::guarded(open).unwrap_or_else(gave_up).map_err(|e| self.broken(&e))
-    }
-
-    /// Appends the values of one column chunk until there are `most`; a null is an error.
-    fn drain<T: DataType>(
-        &self,
-        mut reader: ColumnReaderImpl<T>,
-        most: usize,
-        values: &mut Vec<T::T>,
-    ) -> Result<(), DataError> {
-        while values.len() < most {
-            let wanted = CHUNK.min(most - values.len());
-            let mut levels = Vec::new();
-            let read = || reader.read_records(wanted, Some(&mut levels), None, values);
-            let outcome = picture::guarded(read).unwrap_or_else(gave_up);
-            let (records, present, _) = outcome.map_err(|e| self.broken(&e))?;
-            if records == 0 {
-                break;
-            }
-            if present != records {
-                let problem = format!("a null among the {records} rows before value {}", values.len());
-                return Err(DataError::malformed(&self.path, problem, "an image and a label in each row"));
-            }
-        }
-        Ok(())
     }
 }

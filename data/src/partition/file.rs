@@ -17,7 +17,8 @@ pub fn division_digest(spec: Option<&PartitionSpec>) -> Option<String> {
 }
 
 /// Reads `path`: JSON `{"name": [0, 5, …], …}` or `[[0, 5, …], …]` with numbers of examples from 0, or text with a client's
-/// name in each line, in the order of the training examples. An example whose line is empty is left out.
+/// name in each line, in the order of the training examples. An example whose line is empty is left out. Numbers may
+/// repeat, as in divisions that were drawn with replacement.
 pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError> {
     let refuse = |problem: String| job.refuse(format!("{path}: {problem}"));
     let size = std::fs::metadata(path).map_err(|error| refuse(error.to_string()))?.len();
@@ -55,16 +56,9 @@ pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError
         by_line(text, examples)
     };
     let examples = job.dataset.len();
-    let mut is_taken = vec![false; examples];
-    for example in groups.iter().flat_map(|group| &group.examples) {
-        match is_taken.get_mut(*example) {
-            None => {
-                let last = examples.saturating_sub(1);
-                return Err(refuse(format!("names example {example}, the data end with {last}")));
-            }
-            Some(true) => return Err(refuse(format!("gives example {example} to two clients"))),
-            Some(taken) => *taken = true,
-        }
+    if let Some(example) = groups.iter().flat_map(|group| &group.examples).find(|at| **at >= examples) {
+        let last = examples.saturating_sub(1);
+        return Err(refuse(format!("names example {example}, the data end with {last}")));
     }
     groups.retain(|group| !group.examples.is_empty());
     Ok(groups)

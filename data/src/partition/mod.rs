@@ -18,6 +18,7 @@ pub use matched::matched;
 use file::by_file;
 
 use spec::PartitionSpec;
+use std::{cmp::Reverse, collections::BinaryHeap};
 
 use super::dataset::Dataset;
 use super::random::{Rng, shuffle, stream};
@@ -44,7 +45,7 @@ struct Group {
 /// # Errors
 /// If the division cannot be read, or the data have no names.
 pub fn named_clients(dataset: &Dataset, spec: &PartitionSpec) -> Result<Option<usize>, DataError> {
-    let job = Job { dataset, clients: 1, kind: name(spec) };
+    let job = Job { dataset, clients: 0, kind: name(spec) };
     let groups = match spec {
         PartitionSpec::Natural {} => job.by_key()?,
         PartitionSpec::File { path } => by_file(&job, path)?,
@@ -68,8 +69,8 @@ pub fn partition(
 
 /// Divides `dataset` among `clients`.
 ///
-/// Equal arguments give equal parts, on every machine. Only Dirichlet *with* replacement may give an
-/// example to several clients, or twice to one.
+/// Equal arguments give equal parts, on every machine. Only Dirichlet *with* replacement and a file may
+/// give an example to several clients, or twice to one.
 ///
 /// # Errors
 /// If a client would be left without an example, if a parameter is out of its range, or if the data
@@ -195,12 +196,13 @@ impl Job<'_> {
             return Err(self.refuse(format!("the data has only {found} {what}, and a {one} is not divided")));
         }
         // Stable, so that keys of equal size stay in the data's own order.
-        groups.sort_by_key(|group| std::cmp::Reverse(group.examples.len()));
+        groups.sort_by_key(|group| Reverse(group.examples.len()));
         let mut division =
             Division { parts: vec![Vec::new(); self.clients], names: vec![Vec::new(); self.clients] };
+        let mut by_size: BinaryHeap<_> = (0..self.clients).map(|client| Reverse((0, client))).collect();
         for Group { name, examples } in groups {
-            let least = (0..self.clients).min_by_key(|client| division.parts[*client].len());
-            let least = least.expect("there is a client");
+            let Reverse((size, least)) = by_size.pop().expect("there is a client");
+            by_size.push(Reverse((size + examples.len(), least)));
             division.parts[least].extend(examples);
             if !name.is_empty() {
                 division.names[least].push(name);

@@ -8,7 +8,7 @@ use spec::schema::COLUMNS_MAX;
 use std::io::{BufReader, Cursor};
 
 /// Most bytes that a workbook may become when it is unpacked.
-const LARGEST: u64 = 2 << 30;
+pub(super) const LARGEST: u64 = 2 << 30;
 /// Least bytes that a cell takes in memory.
 const CELL: u64 = 24;
 /// Bytes up to which empty cells are taken: a stray one in a sheet's last row makes a million rows.
@@ -59,11 +59,8 @@ pub(super) fn text(bytes: &[u8], keys: &TableKeys) -> Result<(String, Option<Str
         return Err(Refusal::new("sheet", format!("there is no such sheet; there are {names:?}")));
     }
     for name in wanted {
-        let commas = keys.decimal == Some(',');
-        let mut lines = sheet(&mut book, name, commas).map_err(|error| broken(&error))?;
-        if keys.decimal.is_none() && lines.has_commas && !lines.has_points {
-            lines = sheet(&mut book, name, true).map_err(|error| broken(&error))?;
-        }
+        let lines =
+            Lines::read(keys, |commas| sheet(&mut book, name, commas).map_err(|error| broken(&error)))?;
         if lines.is_too_wide() {
             return Err(too_wide(lines.widest));
         }
@@ -98,7 +95,7 @@ fn sheet(book: &mut Sheets<Bytes<'_>>, name: &str, commas: bool) -> Result<Lines
 }
 
 /// Rows of a sheet as text.
-struct Lines {
+pub(super) struct Lines {
     writer: csv::Writer<Vec<u8>>,
     row: u32,
     cells: Vec<String>,
@@ -115,7 +112,21 @@ struct Lines {
 }
 
 impl Lines {
-    fn new(commas: bool) -> Self {
+    /// Reads rows, and once more where their texts prove decimal commas; `read` is told whether they have such.
+    pub(super) fn read(
+        keys: &TableKeys,
+        mut read: impl FnMut(bool) -> Result<Self, Refusal>,
+    ) -> Result<Self, Refusal> {
+        let lines = read(keys.decimal == Some(','))?;
+        if keys.decimal.is_none() && lines.has_commas && !lines.has_points { read(true) } else { Ok(lines) }
+    }
+
+    /// Bytes of the text so far, but for its last rows.
+    pub(super) fn bytes(&self) -> u64 {
+        self.writer.get_ref().len() as u64
+    }
+
+    pub(super) fn new(commas: bool) -> Self {
         let writer = csv::WriterBuilder::new().delimiter(b'\t').flexible(true).from_writer(Vec::new());
         let (has_commas, has_points) = (false, false);
         let cells = Vec::new();
@@ -134,7 +145,7 @@ impl Lines {
     }
 
     /// Cells come row by row.
-    fn put(&mut self, row: u32, column: u32, cell: &Data) {
+    pub(super) fn put(&mut self, row: u32, column: u32, cell: &Data) {
         if row != self.row {
             self.end();
             self.row = row;
@@ -154,7 +165,7 @@ impl Lines {
         self.wide > STRAYS
     }
 
-    fn end(&mut self) {
+    pub(super) fn end(&mut self) {
         if !self.cells.is_empty() {
             self.wide += usize::from(self.cells.len() > COLUMNS_MAX);
             self.widest = self.widest.max(self.cells.len());
@@ -164,7 +175,7 @@ impl Lines {
         }
     }
 
-    fn text(self) -> Result<String, Refusal> {
+    pub(super) fn text(self) -> Result<String, Refusal> {
         let bytes = self.writer.into_inner().map_err(|error| Refusal::new("damaged", error.to_string()))?;
         String::from_utf8(bytes).map_err(|error| Refusal::new("damaged", error.to_string()))
     }

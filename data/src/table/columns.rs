@@ -1,6 +1,6 @@
 //! Judges the columns of a table over all rows: numbers, answers, categories, or nothing to learn from.
 
-use super::{Refusal, Sheet, TableKeys, cell, label, packed::word_of, rows::RawColumn};
+use super::{Refusal, Sheet, TableKeys, cell, dates, label, packed::word_of, rows::RawColumn};
 use rayon::prelude::*;
 use spec::schema::{ColumnFacts, Description, LEAST, Moments, ToldColumn, fold};
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,7 +214,11 @@ impl<'a> Judgement<'a> {
             return Ok(found);
         }
         if words.numbers == 0 && values.iter().all(|(word, _)| cell::is_date(word)) {
-            return Ok(Found::Out("dates"));
+            if !self.wanted || self.label {
+                return Ok(Found::Out("dates"));
+            }
+            let days = dates::days(self.sheet, self.at, self.keys)?;
+            return Ok(Found::Kept(Kind::Number { unit: Some(dates::UNIT.to_owned()) }, days));
         }
         Ok(self.as_answers(&words, &values).unwrap_or_else(|| self.as_category(&words, &values)))
     }
@@ -385,7 +389,7 @@ fn is_code(word: &str) -> bool {
 /// Row numbers, identifiers and dates that look like numbers.
 fn no_information<I: Iterator<Item = f64>>(values: &dyn Fn() -> I, name: &str) -> Option<&'static str> {
     if name.is_empty() || name.starts_with("Unnamed:") {
-        return Some("no name: row numbers");
+        return Some("row numbers");
     }
     if values().any(|x| x.is_nan() || x.fract() != 0.0) {
         return None;

@@ -4,6 +4,7 @@
 use super::{
     Refusal, Sheet, TableKeys, cell,
     columns::{Meaning, NumberReader},
+    dates,
     packed::word_of,
 };
 use crate::quantity;
@@ -211,6 +212,9 @@ impl Fitter<'_> {
 
     fn source<'b>(&self, column: &'b Column, at: usize, label: bool) -> Result<ColumnSource<'b>, Refusal> {
         let meaning = match &column.kind {
+            ColumnKind::Number { unit: Some(unit), .. } if unit == dates::UNIT => {
+                dates::days(self.sheet, at, self.keys)?
+            }
             ColumnKind::Number { unit, .. } => self.numbers(at, unit.as_deref())?,
             ColumnKind::YesNo {} => self.answers(at)?,
             ColumnKind::Category { values } => self.category(at, values, label)?,

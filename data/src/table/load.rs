@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Endings of files that are tables, in a folder of them.
-pub(crate) const ENDINGS: [&str; 8] = ["csv", "tsv", "gz", "xlsx", "xls", "xlsb", "ods", "tab"];
+pub(crate) const ENDINGS: [&str; 9] = ["csv", "tsv", "gz", "xlsx", "xls", "xlsb", "ods", "tab", "parquet"];
 /// Rows for each one that is held out, where no file is.
 const HELD_OUT: usize = 10;
 /// Names that the line on what was read shows of a longer list.
@@ -80,18 +80,34 @@ pub(super) fn columns(schema: &Schema) -> Result<&TableSchema, DataError> {
     }
 }
 
-/// Files of a folder that are tables by their ending.
+/// Files of a folder that are tables by their ending. Parquet files beside others are copies of them.
 pub(crate) fn files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     let is_table = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
         path.is_file() && !name.starts_with(['.', '~']) && ENDINGS.contains(&ending)
     };
-    Ok(folder::entries(folder)?.into_iter().filter(is_table).collect())
+    let tables = folder::entries(folder)?.into_iter().filter(is_table);
+    let (parquet, others): (Vec<_>, Vec<_>) = tables.partition(|path| is_parquet(path));
+    Ok(if others.is_empty() { parquet } else { others })
+}
+
+/// Tells whether a file is called like one in Parquet.
+pub(crate) fn is_parquet(path: &Path) -> bool {
+    path.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("parquet"))
 }
 
 fn stem(path: &Path) -> String {
     path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Name of a file as that of a split: `Train.csv.gz` and `train-00000-of-00002.parquet` are called `train`.
+pub(crate) fn split_name(path: &Path) -> String {
+    let name = stem(Path::new(&stem(path))).to_lowercase();
+    match name.split('-').collect::<Vec<_>>()[..] {
+        [split, _, "of", ..] => split.to_owned(),
+        _ => name,
+    }
 }
 
 /// Tables of a folder with the name of their client: one for each, or a folder of them for each.
@@ -113,9 +129,7 @@ fn clients(folder: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
 
 /// Refuses `train` beside a held-out table or folder where each is a client's: both would be trained on.
 fn refuse_divided(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError> {
-    // `train.csv.gz` is called `train`.
-    let called = |path: &PathBuf| stem(Path::new(&stem(path))).to_lowercase();
-    let names: Vec<String> = parts.iter().map(called).collect();
+    let names: Vec<String> = parts.iter().map(|part| split_name(part)).collect();
     let held_out = names.iter().find(|name| folder::HELD_OUT.contains(&name.as_str()));
     let (Some(held_out), true) = (held_out, names.iter().any(|name| name == "train")) else {
         return Ok(());
@@ -348,6 +362,10 @@ pub(super) struct LoadReport {
     pub(super) notes: Vec<String>,
 }
 
+fn count(number: usize, one: &str, many: &str) -> String {
+    format!("{number} {}", if number == 1 { one } else { many })
+}
+
 impl LoadReport {
     /// One line for the owner.
     pub(super) fn line(&self, schema: &TableSchema) -> String {
@@ -362,9 +380,9 @@ impl LoadReport {
             .zip(0..)
             .map(|(class, at)| format!("{class} {}", self.classes.get(&at).copied().unwrap_or(0)));
         let mut text = format!(
-            "{} rows, {} columns are inputs ({}), predicts {}",
-            self.rows,
-            schema.columns.len(),
+            "{}, {} ({}), predicts {}",
+            count(self.rows, "row", "rows"),
+            count(schema.columns.len(), "column is the input", "columns are inputs"),
             short(columns),
             schema.label.name
         );
@@ -382,10 +400,10 @@ impl LoadReport {
         };
         if self.without_label > 0 {
             let what = if schema.quantity().is_some() { "number" } else { "class" };
-            add(format!("{} rows without a {what} left out", self.without_label));
+            add(format!("{} without a {what} left out", count(self.without_label, "row", "rows")));
         }
         if self.gaps > 0 {
-            add(format!("{} gap{}", self.gaps, if self.gaps == 1 { "" } else { "s" }));
+            add(count(self.gaps, "gap", "gaps"));
         }
         for (column, cells) in &self.unknown {
             add(format!("{cells} cells of {column} hold no value of the schema and count as gaps"));

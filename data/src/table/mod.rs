@@ -1,18 +1,20 @@
 //! Tables as people save them: by spreadsheets of any country, pandas, R, databases and instruments.
 //!
-//! `text` and `book` make text of a file, `layout` finds the table in it, `rows` reads the cells, `columns` judges what
+//! `text`, `book` and `parquet` make text of a file, `layout` finds the table in it, `rows` reads the cells, `columns` judges what
 //! each column holds, and `fit` gives a model the inputs that the run's schema wants. Content decides, never a file's
 //! ending; where it is ambiguous, the file is refused with the key that decides.
 
 mod book;
 mod cell;
 mod columns;
+mod dates;
 mod fit;
 mod label;
 mod layout;
 mod load;
 mod origin;
 mod packed;
+mod parquet;
 mod parts;
 mod refusal;
 mod repeats;
@@ -24,13 +26,14 @@ mod text;
 
 pub use cell::{guard, unguard};
 pub use columns::Judged;
+pub use dates::DateOrder;
 pub use load::Described;
 pub use refusal::Refusal;
 pub use score::{NewRows, Scored};
 pub use sheet::Sheet;
 pub use spec::Predicts;
 
-pub(crate) use load::{ENDINGS, Rows, Tables, files};
+pub(crate) use load::{ENDINGS, Rows, Tables, files, is_parquet, split_name};
 pub(crate) use tabs::is_table;
 pub(crate) use text::decode;
 
@@ -75,6 +78,9 @@ pub struct TableKeys {
     /// The decimal mark, `.` or `,`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decimal: Option<char>,
+    /// Order in dates such as 03/04/2024, of a column that `use` names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dates: Option<DateOrder>,
     /// Cells that count as empty, beside the usual ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<String>,

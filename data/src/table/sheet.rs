@@ -5,6 +5,7 @@ use super::{
     cell::Mark,
     layout::{self, Layout},
     packed::word_of,
+    parquet,
     parts::{TextParts, TextSource},
     rows::{self, Clue, Evidence, RawColumn, Rows},
     text::{self, TextFile},
@@ -21,7 +22,7 @@ pub struct Sheet {
     pub(super) layout: Layout,
     pub(super) rows: Rows,
     pub(super) decimal: char,
-    /// Whether it was the sheet of a workbook.
+    /// Whether it was the sheet of a workbook or a Parquet file, whose cells have types.
     pub(super) is_book: bool,
     /// Whether the file began with a byte order mark, by which spreadsheets know the encoding.
     pub(super) marked: bool,
@@ -46,10 +47,16 @@ impl Sheet {
     /// Why it is no table, or which key decides what is ambiguous.
     pub fn read(bytes: Vec<u8>, keys: &TableKeys) -> Result<Self, Refusal> {
         let bytes = text::unpack(bytes)?;
-        let is_book = book::is_book(&bytes);
+        let is_parquet = parquet::is_parquet(&bytes);
+        let is_book = is_parquet || book::is_book(&bytes);
         let marked = text::is_marked(&bytes);
-        let (text, note) =
-            if is_book { book::text(&bytes, keys)? } else { text::decode(bytes, keys.encoding.as_deref())? };
+        // Parquet knows the names of its columns.
+        let keys = &TableKeys { header: is_parquet.then_some(true).or(keys.header), ..keys.clone() };
+        let (text, note) = match (is_parquet, is_book) {
+            (true, _) => (parquet::text(bytes, keys)?, None),
+            (_, true) => book::text(&bytes, keys)?,
+            _ => text::decode(bytes, keys.encoding.as_deref())?,
+        };
         // Old Macs end lines with CR alone.
         let text = if text.contains('\n') || !text.contains('\r') { text } else { text.replace('\r', "\n") };
         let mut sheet = Self::of(&text.as_str(), keys, is_book)?.expect("text is UTF-8");
@@ -161,7 +168,7 @@ impl Sheet {
     }
 
     /// The column of that name, however it is spelled.
-    pub(super) fn find(&self, name: &str) -> Option<usize> {
+    pub(crate) fn find(&self, name: &str) -> Option<usize> {
         let names = &self.layout.names;
         let folded = fold_name(name);
         let same = |other: &String| !other.is_empty() && fold_name(other) == folded;
@@ -183,7 +190,7 @@ impl Sheet {
     }
 
     /// The text of a cell, if it is no gap.
-    pub(super) fn shown(&self, column: usize, row: usize) -> Option<String> {
+    pub(crate) fn shown(&self, column: usize, row: usize) -> Option<String> {
         let column = self.column(column);
         let cell = column.cells.at(row);
         match word_of(cell) {

@@ -3,6 +3,7 @@
 
 mod clients;
 mod digits;
+mod layouts;
 mod parquet;
 mod partition;
 mod saved_images;

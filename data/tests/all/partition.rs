@@ -211,9 +211,9 @@ fn a_published_division_is_kept() {
     // Editors leave blanks on a last line, and old Macs end lines with CR alone.
     assert_eq!(divide("a\nb\na\na\nb\n\n\n\nb\na\n  \n", 2).unwrap(), want);
     assert_eq!(divide("a\rb\ra\ra\rb\r\r\r\rb\ra", 2).unwrap(), want);
+    assert_eq!(divide("[[1, 5, 1], [5]]", 2).unwrap(), [vec![1, 1, 5], vec![5]], "drawn with replacement");
     for (text, clients, words) in [
         ("{\"a\": [10]}", 1, "names example 10, the data end with 9"),
-        ("{\"a\": [1], \"b\": [1]}", 2, "gives example 1 to two clients"),
         ("{\"a\": \"1\"}", 1, "invalid type"),
         (&"a\nb\n".repeat(5), 3, "only 2 clients"),
         (&"a\n".repeat(11), 1, "11 lines for 10 training examples"),

@@ -70,7 +70,10 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
             }
         }
     }
-    classes.sort_by_key(|class| fold(class));
+    // Sites that number their classes alike keep the numbers, by which first weights may go.
+    if all.iter().any(|site| site.images.classes != classes) {
+        classes.sort_by_key(|class| fold(class));
+    }
     let channels = all.iter().map(|site| site.images.channels).max().unwrap_or(1);
     let pixels: u128 = all.iter().map(|site| u128::from(site.count)).sum::<u128>() * (height * width) as u128;
     let sum = |of: fn(&ImageSite) -> &Vec<u64>, channel: usize| -> u128 {

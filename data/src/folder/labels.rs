@@ -1,0 +1,139 @@
+//! The class of each image in a folder: the folder that it lies in, however deep, as torchvision has it; or its row of
+//! `metadata.csv` or `metadata.jsonl`, as Hugging Face has it.
+
+use super::listing::{Unread, folders, images};
+use crate::{DataError, Sheet, TableKeys, limit};
+use serde_json::{Map, Value};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// Column with the path of an image, from the table's folder.
+const FILE: &str = "file_name";
+/// Names of the column with its class. A table without one, of captions for instance, labels nothing.
+const LABELS: [&str; 4] = ["label", "labels", "class", "target"];
+
+/// Sorted images of each class.
+type ByClass = BTreeMap<String, Vec<PathBuf>>;
+
+/// Tells whether a table in a folder names the classes of its images.
+pub(super) fn has_table(folder: &Path) -> Result<bool, DataError> {
+    Ok(by_table(folder)?.is_some())
+}
+
+/// Sorted names of the classes in a folder.
+pub(super) fn classes(folder: &Path) -> Result<Vec<String>, DataError> {
+    by_table(folder)?.map_or_else(|| folders(folder), |found| Ok(found.into_keys().collect()))
+}
+
+/// Images that are not where a class's usually are.
+#[derive(Debug, Default)]
+pub(super) struct Strays {
+    unread: Unread,
+    /// Number of those that a table does not label.
+    unlabelled: usize,
+    /// Number of those in a folder within their class's, and one such folder.
+    deeper: usize,
+    deep_folder: Option<PathBuf>,
+}
+
+impl Strays {
+    /// Remarks for the line on what was read.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let Some(folder) = &self.deep_folder {
+            notes.push(format!("{} lie in further folders, such as {}", self.deeper, folder.display()));
+        }
+        if self.unlabelled > 0 {
+            notes.push(format!("warning: left out are {} without a label in `metadata`", self.unlabelled));
+        }
+        if !self.unread.is_empty() {
+            let each: Vec<String> = self.unread.iter().map(|(ending, n)| format!("{n} .{ending}")).collect();
+            notes.push(format!("warning: left out are {}: save them as PNG or JPEG", each.join(", ")));
+        }
+        notes
+    }
+}
+
+/// Images in a folder.
+pub(super) fn images_by_class(folder: &Path, strays: &mut Strays) -> Result<ByClass, DataError> {
+    if let Some(found) = by_table(folder)? {
+        let labelled = found.values().map(Vec::len).sum();
+        strays.unlabelled += images(folder, &mut strays.unread)?.len().saturating_sub(labelled);
+        return Ok(found);
+    }
+    let mut found = ByClass::new();
+    for name in folders(folder)? {
+        let class = folder.join(&name);
+        let files = images(&class, &mut strays.unread)?;
+        for parent in files.iter().filter_map(|file| file.parent()).filter(|parent| *parent != class) {
+            strays.deeper += 1;
+            strays.deep_folder.get_or_insert_with(|| parent.to_owned());
+        }
+        found.insert(name, files);
+    }
+    Ok(found)
+}
+
+fn by_table(folder: &Path) -> Result<Option<ByClass>, DataError> {
+    let (table, lines) = (folder.join("metadata.csv"), folder.join("metadata.jsonl"));
+    let rows = match (table.is_file(), lines.is_file()) {
+        (true, _) => rows_of_table(&table)?,
+        (_, true) => rows_of_lines(&lines)?,
+        _ => Vec::new(),
+    };
+    let mut found = ByClass::new();
+    for (file, class) in rows {
+        // Windows writes paths with backslashes.
+        found.entry(class).or_default().push(folder.join(file.replace('\\', "/")));
+    }
+    for files in found.values_mut() {
+        files.sort();
+    }
+    let has_files = found.values().flatten().any(|file| file.is_file());
+    Ok((has_files && !repeats_folders(folder, &found)).then_some(found))
+}
+
+/// Tells whether a table says no more than folders do, whose names are the better ones: each class has one of its own.
+fn repeats_folders(root: &Path, table: &ByClass) -> bool {
+    let own = |files: &Vec<PathBuf>| {
+        let folder = files.first()?.parent().filter(|folder| folder.parent() == Some(root))?;
+        files.iter().all(|file| file.parent() == Some(folder)).then(|| folder.to_owned())
+    };
+    let folders: Option<BTreeSet<PathBuf>> = table.values().map(own).collect();
+    folders.is_some_and(|folders| folders.len() == table.len() && folders.len() > 1)
+}
+
+/// File and class of each row that has both.
+fn rows_of_table(path: &Path) -> Result<Vec<(String, String)>, DataError> {
+    let start = limit::read_whole(path, limit::IMAGE)?;
+    // Other tables of this name are not read, so they need not be sound.
+    let letters: Vec<u8> = start.iter().take(4_096).copied().filter(|byte| *byte != 0).collect();
+    if memchr::memmem::find(&letters, FILE.as_bytes()).is_none() {
+        return Ok(Vec::new());
+    }
+    let keys = TableKeys { header: Some(true), ..TableKeys::default() };
+    let sheet = Sheet::read(start, &keys).map_err(DataError::table(path))?;
+    let (Some(file), Some(label)) = (sheet.find(FILE), LABELS.iter().find_map(|name| sheet.find(name)))
+    else {
+        return Ok(Vec::new());
+    };
+    Ok((0..sheet.len()).filter_map(|row| sheet.shown(file, row).zip(sheet.shown(label, row))).collect())
+}
+
+/// File and class of each line that has both.
+fn rows_of_lines(path: &Path) -> Result<Vec<(String, String)>, DataError> {
+    let bytes = limit::read_whole(path, limit::IMAGE)?;
+    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes);
+    let mut rows = Vec::new();
+    for row in serde_json::Deserializer::from_slice(bytes).into_iter::<Map<String, Value>>() {
+        let row =
+            row.map_err(|error| DataError::malformed(path, error.to_string(), "an object in each line"))?;
+        let text = |name: &&str| match row.get(*name)? {
+            Value::String(text) => Some(text.clone()),
+            plain @ (Value::Number(_) | Value::Bool(_)) => Some(plain.to_string()),
+            _ => None,
+        };
+        rows.extend(text(&FILE).zip(LABELS.iter().find_map(text)));
+    }
+    Ok(rows)
+}

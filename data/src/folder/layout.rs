@@ -1,0 +1,263 @@
+//! Folders of a split, as people and their tools lay them out.
+//!
+//! ```text
+//! CLASS/*                                      every tenth file is held out
+//! train/CLASS/*, test/CLASS/*                  also below `data`, and as `Training`, `val`, `seg_test`, …
+//! CLIENT/CLASS/*, train/CLIENT/CLASS/*, CLIENT/train/CLASS/*
+//! ```
+//!
+//! In the place of `CLASS/*` a table may name the class of each file: see `labels`.
+
+use super::{
+    NAMED, labels,
+    listing::{folders, has_image},
+};
+use crate::{
+    DataError, FolderKey, Split,
+    images::{Form, Reading},
+};
+use spec::schema::fold;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// Names for the folder of training images.
+const TRAIN: [&str; 2] = ["train", "training"];
+/// Names for the folder of held-out images; of several the first is taken.
+pub(crate) const HELD_OUT: [&str; 5] = ["test", "testing", "val", "valid", "validation"];
+/// Folder in which Hugging Face keeps both.
+const BOTH: &str = "data";
+
+/// Folders that hold the images of a split.
+pub(super) struct Layout {
+    /// Folder in which they were looked for, for messages.
+    pub(super) root: PathBuf,
+    pub(super) folders: Vec<ClientFolder>,
+    /// Whether they hold none of the other split.
+    pub(super) is_divided: bool,
+    /// Remarks for their owner.
+    pub(super) notes: Vec<String>,
+}
+
+/// A folder of classes, and the client that it belongs to, if there are several.
+pub(super) struct ClientFolder {
+    pub(super) client: Option<String>,
+    pub(super) folder: PathBuf,
+}
+
+/// The folders in a folder that are called like splits.
+struct Splits {
+    train: Option<PathBuf>,
+    held_out: Option<PathBuf>,
+    /// Names of the other folders.
+    others: Vec<String>,
+}
+
+impl Splits {
+    fn of(root: &Path) -> Result<Self, DataError> {
+        let all = folders(root)?;
+        let held_out = choose(root, &held_out_names(&all))?;
+        // Alone, `training_hospital` is a client.
+        let train = choose(root, &called(&all, &TRAIN))?
+            .filter(|name| held_out.is_some() || TRAIN.contains(&name.to_lowercase().as_str()));
+        let others = all.iter().filter(|name| ![train, held_out].contains(&Some(name))).cloned().collect();
+        let [train, held_out] = [train, held_out].map(|name| name.map(|name| root.join(name)));
+        Ok(Self { train, held_out, others })
+    }
+}
+
+/// Names of folders of held-out images, which `train_val` is not.
+fn held_out_names(all: &[String]) -> Vec<&String> {
+    let train = called(all, &TRAIN);
+    called(all, &HELD_OUT).into_iter().filter(|name| !train.contains(name)).collect()
+}
+
+/// Names that are one of these words, and then those that have one among their words (`seg_train`, `Test Set`).
+fn called<'a>(all: &'a [String], words: &[&str]) -> Vec<&'a String> {
+    let rank = |name: &String| {
+        let name = name.to_lowercase();
+        let has = |word: &&str| name.split(|c: char| !c.is_alphabetic()).any(|part| part == *word);
+        Some((!words.contains(&name.as_str()), words.iter().position(has)?))
+    };
+    let ranked: BTreeMap<_, &String> =
+        all.iter().filter_map(|name| Some(((rank(name)?, name), name))).collect();
+    ranked.into_values().collect()
+}
+
+/// The first of some folders, unless it has images and nothing that labels them: a train is a class, too.
+fn choose<'a>(root: &Path, names: &[&'a String]) -> Result<Option<&'a String>, DataError> {
+    for &name in names {
+        let folder = root.join(name);
+        if !has_image(&folder)? || has_classes(&folder)? {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
+}
+
+impl Layout {
+    /// Finds the folders of a split.
+    pub(super) fn of(path: &Path, split: Split, key: FolderKey, form: &Form<'_>) -> Result<Self, DataError> {
+        let below = path.join(BOTH);
+        let is_below =
+            Splits::of(path)?.train.is_none() && below.is_dir() && Splits::of(&below)?.train.is_some();
+        let root = if is_below { &below } else { path };
+        let Splits { train, held_out, others } = Splits::of(root)?;
+        let is_divided = held_out.is_some() || form.reading != Reading::Both;
+        let mut layout = match (train, held_out, split) {
+            (Some(_), Some(held_out), Split::Test) => Self::within(held_out, true, key)?,
+            (Some(_), None, Split::Test) if form.reading == Reading::Split => {
+                let wanted = format!("a folder of images for each class in {}", HELD_OUT.join(", "));
+                return Err(DataError::missing(path, wanted));
+            }
+            (Some(train), ..) => Self::within(train, is_divided, key)?,
+            // A coordinator may hold the test images alone.
+            (None, Some(held_out), Split::Test)
+                if form.schema.is_some() && held_out_names(&others).len() == others.len() =>
+            {
+                Self::within(held_out, true, key)?
+            }
+            (None, ..) => return Self::undivided(root, split, key, form.reading),
+        };
+        if !others.is_empty() && split == Split::Train {
+            layout.notes.push(format!("left out: {}", others.join(", ")));
+        }
+        if !layout.is_divided {
+            layout.notes.push("every tenth image is held out".to_owned());
+        }
+        Ok(layout)
+    }
+
+    /// Finds the folders of a split where the root has no folders of splits; those of its clients may.
+    fn undivided(root: &Path, split: Split, key: FolderKey, reading: Reading) -> Result<Self, DataError> {
+        let names = folders(root)?;
+        if let ([train], [held_out, ..], ..=3) =
+            (&called(&names, &TRAIN)[..], &held_out_names(&names)[..], names.len())
+        {
+            let problem = format!("{train} and {held_out} hold images without classes");
+            let expected = format!("{train}/CLASS/*, or {train}/metadata.csv with `file_name` and `label`");
+            return Err(DataError::malformed(root, problem, expected));
+        }
+        let mut found = Vec::new();
+        let mut whole = Vec::new();
+        for name in names {
+            let Splits { train, held_out, .. } = Splits::of(&root.join(&name))?;
+            match train {
+                Some(train) if has_classes(&train)? => found.push((name, train, held_out)),
+                _ => whole.push(name),
+            }
+        }
+        if found.is_empty() {
+            return Self::within(root.to_owned(), false, key);
+        }
+        let is_divided = reading == Reading::Split || found.iter().any(|(.., held_out)| held_out.is_some());
+        let folders = found.into_iter().filter_map(|(name, train, held_out)| {
+            let folder = if is_divided && split == Split::Test { held_out? } else { train };
+            Some(ClientFolder { client: Some(name), folder })
+        });
+        let note = (!whole.is_empty()).then(|| format!("left out, without `train`: {}", whole.join(", ")));
+        Ok(Self {
+            root: root.to_owned(),
+            folders: folders.collect(),
+            is_divided,
+            notes: note.into_iter().collect(),
+        })
+    }
+
+    /// Takes the folder itself, if it has one for each class; else its folders, one for each client.
+    fn within(root: PathBuf, is_divided: bool, key: FolderKey) -> Result<Self, DataError> {
+        let is_one = key == FolderKey::None || labels::has_table(&root)?;
+        let mut folders = if is_one { Vec::new() } else { clients(&root)? };
+        let mut notes = Vec::new();
+        match &mut folders[..] {
+            [] => folders.push(ClientFolder { client: None, folder: root.clone() }),
+            [only] => only.client = None,
+            several => {
+                notes.push(format!("if {} are classes, not clients, set {NO_CLIENTS}", listed(several)));
+            }
+        }
+        Ok(Self { root, folders, is_divided, notes })
+    }
+}
+
+/// The key that makes classes of the outer folders.
+const NO_CLIENTS: &str = "`key = \"none\"`";
+
+fn listed(clients: &[ClientFolder]) -> String {
+    let names: Vec<&str> = clients.iter().take(NAMED).filter_map(|one| one.client.as_deref()).collect();
+    names.join(", ") + if clients.len() > NAMED { ", …" } else { "" }
+}
+
+/// Folders of clients; none if the root holds classes.
+fn clients(root: &Path) -> Result<Vec<ClientFolder>, DataError> {
+    let mut found = Vec::new();
+    let mut classes = BTreeMap::new();
+    // Folders with images of their own, as classes have them.
+    let mut direct = Vec::new();
+    for name in folders(root)? {
+        let folder = root.join(&name);
+        if has_image(&folder)? && !labels::has_table(&folder)? {
+            direct.push(name.clone());
+        }
+        if has_classes(&folder)? {
+            labels::classes(&folder)?.iter().for_each(|class| *classes.entry(fold(class)).or_insert(0) += 1);
+            found.push(ClientFolder { client: Some(name), folder });
+        }
+    }
+    if let Some(stray) = direct.first() {
+        let has_client =
+            found.iter().any(|one| one.client.as_ref().is_some_and(|name| !direct.contains(name)));
+        if !has_client || classes.values().all(|clients| *clients == 1) {
+            return Ok(Vec::new());
+        }
+        let problem =
+            format!("{stray} holds images of its own, and {} folders of the same names", listed(&found));
+        return Err(DataError::malformed(root, problem, format!("CLIENT/CLASS/* alone, or {NO_CLIENTS}")));
+    }
+    let is_split = |name: &String| TRAIN.iter().chain(&HELD_OUT).any(|split| split == name);
+    if let Some(ClientFolder { client: Some(name), .. }) = found.first()
+        && classes.keys().all(is_split)
+    {
+        let splits: Vec<&str> = classes.keys().map(String::as_str).collect();
+        let problem = format!("{name} holds images in {}, which are no classes", splits.join(", "));
+        let expected = format!("train/{name}/* and test/{name}/* if {name} is a class");
+        return Err(DataError::malformed(root, problem, expected));
+    }
+    if found.len() > 1 && classes.values().all(|clients| *clients == 1) {
+        let problem = format!("{} hold folders of images without a name in common", listed(&found));
+        let expected = format!(
+            "the same classes in the folder of each client, or {NO_CLIENTS} if these are the classes"
+        );
+        return Err(DataError::malformed(root, problem, expected));
+    }
+    Ok(found)
+}
+
+/// Tells whether a folder holds images with their classes.
+fn has_classes(root: &Path) -> Result<bool, DataError> {
+    for name in folders(root)? {
+        if has_image(&root.join(name))? {
+            return Ok(true);
+        }
+    }
+    labels::has_table(root)
+}
+
+/// Tells whether a folder has one of the layouts.
+pub(crate) fn is_set(root: &Path) -> Result<bool, DataError> {
+    let names = folders(root)?;
+    for name in &names {
+        let folder = root.join(name);
+        if has_image(&folder)? || has_classes(&folder)? {
+            return Ok(true);
+        }
+        // A level more is one of clients or of splits, and nothing else is looked into.
+        let inner = folders(&folder)?;
+        let is_train = !called(std::slice::from_ref(name), &TRAIN).is_empty();
+        for name in if is_train { inner.iter().collect() } else { called(&inner, &TRAIN) } {
+            if has_classes(&folder.join(name))? {
+                return Ok(true);
+            }
+        }
+    }
+    labels::has_table(root)
+}

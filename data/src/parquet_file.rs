@@ -1,0 +1,197 @@
+//! Single columns of a Parquet file, which nobody trusts: its footer is compared with its length, and a decoder that
+//! panics is an error.
+//!
+//! Two columns are read, so the plain column reader does; arrow would be a large dependency for that.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use parquet::basic::{ConvertedType, Type};
+use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
+use parquet::data_type::{ByteArray, DataType};
+use parquet::errors::ParquetError;
+use parquet::file::metadata::RowGroupMetaData;
+use parquet::file::reader::{FileReader, SerializedFileReader};
+use parquet::schema::types::ColumnDescPtr;
+
+use crate::images::MAX_CLASSES;
+use crate::unpack::is_endless;
+use crate::{DataError, picture};
+
+/// Records that one call to the column reader asks for.
+const CHUNK: usize = 1024;
+
+/// Error that reports a panic of the decoder.
+pub(crate) fn gave_up<T>() -> Result<T, ParquetError> {
+    Err(ParquetError::General("the Parquet decoder broke down".into()))
+}
+
+/// One open file.
+pub(crate) struct ParquetFile {
+    path: PathBuf,
+    reader: SerializedFileReader<File>,
+}
+
+impl ParquetFile {
+    pub(crate) fn open(path: &Path) -> Result<Self, DataError> {
+        let file = File::open(path).map_err(DataError::read(path))?;
+        let length = file.metadata().map_err(DataError::read(path))?.len();
+        let opened = picture::guarded(|| SerializedFileReader::new(file)).unwrap_or_else(gave_up);
+        let reader = opened.map_err(|e| DataError::malformed(path, e.to_string(), "a Parquet file"))?;
+        let file = Self { path: path.to_owned(), reader };
+        file.check_extents(length)?;
+        Ok(file)
+    }
+
+    /// The decoder trusts the footer's offsets and sizes, so they are compared with the file first.
+    fn check_extents(&self, length: u64) -> Result<(), DataError> {
+        for chunk in self.reader.metadata().row_groups().iter().flat_map(RowGroupMetaData::columns) {
+            let start = chunk.dictionary_page_offset().unwrap_or_else(|| chunk.data_page_offset());
+            let end = start.checked_add(chunk.compressed_size());
+            let inside = |at: i64| u64::try_from(at).is_ok_and(|at| at <= length);
+            if !(inside(start) && end.is_some_and(|end| end >= start && inside(end))) {
+                let problem = format!("column {} lies outside the file", chunk.column_path().string());
+                return Err(DataError::malformed(
+                    &self.path,
+                    problem,
+                    format!("offsets within {length} bytes"),
+                ));
+            }
+            let [packed, unpacked] = [chunk.compressed_size(), chunk.uncompressed_size()]
+                .map(|size| u64::try_from(size).unwrap_or(0));
+            if is_endless(packed, unpacked) {
+                let problem =
+                    format!("column {} becomes {unpacked} bytes when unpacked", chunk.column_path().string());
+                return Err(DataError::malformed(
+                    &self.path,
+                    problem,
+                    format!("hardly more than its {packed}"),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn broken(&self, error: &ParquetError) -> DataError {
+        DataError::malformed(&self.path, error.to_string(), "a sound Parquet file")
+    }
+
+    /// A complete column has as many values as the footer says.
+    fn check_count(&self, found: usize) -> Result<(), DataError> {
+        let declared = self.reader.metadata().file_metadata().num_rows();
+        if i64::try_from(found) == Ok(declared) {
+            return Ok(());
+        }
+        Err(DataError::malformed(
+            &self.path,
+            format!("a column of {found} values"),
+            format!("{declared} rows"),
+        ))
+    }
+
+    /// Index of the leaf column with one of the `paths` and `types`.
+    pub(crate) fn column(&self, paths: &[String], types: &[Type]) -> Result<usize, DataError> {
+        let columns = self.reader.metadata().file_metadata().schema_descr().columns();
+        let suits = |path: &String| {
+            columns.iter().position(|column| {
+                let typed = types.contains(&column.physical_type()) && column.max_rep_level() == 0;
+                typed && column.path().string() == *path
+            })
+        };
+        paths.iter().find_map(suits).ok_or_else(|| {
+            let found: Vec<String> =
+                columns.iter().map(|c| format!("{} ({})", c.path().string(), c.physical_type())).collect();
+            let types: Vec<String> = types.iter().map(Type::to_string).collect();
+            let expected = format!("a column {} of type {}", paths.join(" or "), types.join(" or "));
+            DataError::malformed(&self.path, format!("columns {}", found.join(", ")), expected)
+        })
+    }
+
+    /// Tells whether a column holds bytes that are no text, as one of images does.
+    pub(crate) fn has_bytes(&self) -> bool {
+        let columns = self.reader.metadata().file_metadata().schema_descr().columns();
+        let is_bytes = |column: &ColumnDescPtr| {
+            column.physical_type() == Type::BYTE_ARRAY && column.converted_type() == ConvertedType::NONE
+        };
+        columns.iter().any(is_bytes)
+    }
+
+    /// Names of the classes that a column numbers, as Hugging Face's metadata has them.
+    pub(crate) fn class_names(&self, column: usize) -> Option<Vec<String>> {
+        let metadata = self.reader.metadata().file_metadata();
+        let told = metadata.key_value_metadata()?.iter().find(|pair| pair.key == "huggingface")?;
+        let mut told: serde_json::Value = serde_json::from_str(told.value.as_ref()?).ok()?;
+        let features = told.pointer_mut("/info/features")?;
+        let names = features.get_mut(metadata.schema_descr().column(column).name())?.get_mut("names")?;
+        serde_json::from_value(names.take()).ok()
+    }
+
+    /// Up to `most` values of a byte column.
+    pub(crate) fn bytes(&self, column: usize, most: usize) -> Result<Vec<ByteArray>, DataError> {
+        let mut values = Vec::new();
+        for group in 0..self.reader.num_row_groups() {
+            if values.len() < most
+                && let ColumnReader::ByteArrayColumnReader(reader) = self.chunk(group, column)?
+            {
+                self.drain(reader, most, &mut values)?;
+            }
+        }
+        if most == usize::MAX {
+            self.check_count(values.len())?;
+        }
+        Ok(values)
+    }
+
+    pub(crate) fn labels(&self, column: usize) -> Result<Vec<u32>, DataError> {
+        let mut labels: Vec<i64> = Vec::new();
+        for group in 0..self.reader.num_row_groups() {
+            match self.chunk(group, column)? {
+                ColumnReader::Int64ColumnReader(reader) => self.drain(reader, usize::MAX, &mut labels)?,
+                ColumnReader::Int32ColumnReader(reader) => {
+                    let mut narrow = Vec::new();
+                    self.drain(reader, usize::MAX, &mut narrow)?;
+                    labels.extend(narrow.into_iter().map(i64::from));
+                }
+                _ => {}
+            }
+        }
+        self.check_count(labels.len())?;
+        let check = |(row, label): (usize, i64)| {
+            let valid = u32::try_from(label).ok().filter(|&l| (l as usize) < MAX_CLASSES);
+            valid.ok_or_else(|| {
+                let expected = format!("a label from 0 to {}", MAX_CLASSES - 1);
+                DataError::malformed(&self.path, format!("row {row}: label {label}"), expected)
+            })
+        };
+        labels.into_iter().enumerate().map(check).collect()
+    }
+
+    fn chunk(&self, group: usize, column: usize) -> Result<ColumnReader, DataError> {
+        let open = || self.reader.get_row_group(group)?.get_column_reader(column);
+        picture::guarded(open).unwrap_or_else(gave_up).map_err(|e| self.broken(&e))
+    }
+
+    /// Appends the values of one column chunk until there are `most`; a null is an error.
+    fn drain<T: DataType>(
+        &self,
+        mut reader: ColumnReaderImpl<T>,
+        most: usize,
+        values: &mut Vec<T::T>,
+    ) -> Result<(), DataError> {
+        while values.len() < most {
+            let wanted = CHUNK.min(most - values.len());
+            let mut levels = Vec::new();
+            let read = || reader.read_records(wanted, Some(&mut levels), None, values);
+            let outcome = picture::guarded(read).unwrap_or_else(gave_up);
+            let (records, present, _) = outcome.map_err(|e| self.broken(&e))?;
+            if records == 0 {
+                break;
+            }
+            if present != records {
+                let problem = format!("a null among the {records} rows before value {}", values.len());
+                return Err(DataError::malformed(&self.path, problem, "an image and a label in each row"));
+            }
+        }
+        Ok(())
+    }
+}

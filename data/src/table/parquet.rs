@@ -1,0 +1,97 @@
+//! A Parquet file of plain columns as the text that a reader of text then takes like any other, as `book` makes it of a
+//! sheet. Lists, structures and bytes are empty cells.
+
+use super::{
+    Refusal, TableKeys,
+    book::{LARGEST, Lines},
+    layout::too_wide,
+};
+use crate::{parquet_file::gave_up, picture::guarded, unpack::is_endless};
+use bytes::Bytes;
+use calamine::Data;
+use parquet::{
+    basic::{LogicalType, TimeUnit},
+    errors::ParquetError,
+    file::reader::{FileReader, SerializedFileReader},
+    record::Field,
+    schema::types::TypePtr,
+};
+use spec::schema::COLUMNS_MAX;
+
+/// Beginning of the name under which pandas saves the numbers of rows.
+const INDEX: &str = "__index_level_";
+
+/// Tells whether these are the first bytes of a Parquet file; a text may begin with the same letters.
+pub(super) fn is_parquet(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"PAR1\x15")
+}
+
+/// The names of the columns, and then the rows.
+pub(super) fn text(bytes: Vec<u8>, keys: &TableKeys) -> Result<String, Refusal> {
+    let packed = bytes.len() as u64;
+    let file =
+        guarded(|| SerializedFileReader::new(Bytes::from(bytes))).unwrap_or_else(gave_up).map_err(broken)?;
+    let metadata = file.metadata().file_metadata();
+    let width = metadata.schema_descr().num_columns();
+    if width > COLUMNS_MAX {
+        return Err(too_wide(width));
+    }
+    let groups = file.metadata().row_groups().iter();
+    // A cell takes two bytes at least.
+    let sizes =
+        groups.map(|group| group.total_byte_size().max(group.num_rows().saturating_mul(2 * width as i64)));
+    check(packed, sizes.fold(0, i64::saturating_add).unsigned_abs())?;
+    let read = |commas| guarded(|| rows(&file, packed, commas)).unwrap_or_else(|| gave_up().map_err(broken));
+    Lines::read(keys, read)?.text()
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
+fn broken(error: ParquetError) -> Refusal {
+    Refusal::new("damaged", format!("is no Parquet file that can be read: {error}"))
+}
+
+fn check(packed: u64, size: u64) -> Result<(), Refusal> {
+    if size <= LARGEST && !is_endless(packed, size) {
+        return Ok(());
+    }
+    Err(Refusal::new("size", "becomes too large when unpacked: save the table as CSV"))
+}
+
+fn rows(file: &SerializedFileReader<Bytes>, packed: u64, commas: bool) -> Result<Lines, Refusal> {
+    let columns = file.metadata().file_metadata().schema().get_fields();
+    let is_kept = |column: &TypePtr| !column.name().starts_with(INDEX);
+    let mut lines = Lines::new(commas);
+    for (at, column) in (0..).zip(columns).filter(|(_, column)| is_kept(column)) {
+        lines.put(0, at, &Data::String(column.name().to_owned()));
+    }
+    for (number, row) in (1..).zip(file.get_row_iter(None).map_err(broken)?) {
+        let cells = (0..).zip(columns).zip(row.map_err(broken)?.into_columns());
+        for ((at, column), (_, field)) in cells.filter(|((_, column), _)| is_kept(column)) {
+            lines.put(number, at, &cell(field, column));
+        }
+        check(packed, lines.bytes())?;
+    }
+    lines.end();
+    Ok(lines)
+}
+
+fn cell(field: Field, column: &TypePtr) -> Data {
+    match field {
+        Field::Null | Field::Bytes(_) | Field::Group(_) | Field::ListInternal(_) | Field::MapInternal(_) => {
+            Data::Empty
+        }
+        Field::Str(text) => Data::String(text),
+        Field::Double(x) => Data::Float(x),
+        // By its shortest digits, which are those of the same table as text.
+        Field::Float(x) => Data::Float(x.to_string().parse().unwrap_or(f64::NAN)),
+        Field::Decimal(_) | Field::Float16(_) => Data::Float(field.to_string().parse().unwrap_or(f64::NAN)),
+        // The reader does not know the nanoseconds that pandas writes.
+        Field::Long(time) if has_nanoseconds(column) => cell(Field::TimestampMicros(time / 1_000), column),
+        other => Data::DateTimeIso(other.to_string()),
+    }
+}
+
+fn has_nanoseconds(column: &TypePtr) -> bool {
+    let kind = column.get_basic_info().logical_type_ref();
+    matches!(kind, Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS)
+}

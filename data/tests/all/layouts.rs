@@ -1,0 +1,254 @@
+//! Data sets as torchvision, Hugging Face, EMNIST, pandas and people lay them out: the same examples, or a message that
+//! names the cause.
+
+use data::{Both, DateOrder, Source, Split, TableKeys, detect};
+use image::{GrayImage, Luma};
+use spec::{
+    DataSpec,
+    schema::{Site, agree_on},
+};
+use std::{
+    fmt::Write,
+    fs,
+    path::{Path, PathBuf},
+};
+use tempfile::TempDir;
+
+/// Images of a class, of which the last ones are held out where a layout has a folder for that.
+const IMAGES: usize = 20;
+const TRAINED: usize = 16;
+
+fn put(file: &Path, bytes: impl AsRef<[u8]>) {
+    fs::create_dir_all(file.parent().expect("a folder")).expect("the folder is ours");
+    fs::write(file, bytes).expect("the folder is ours");
+}
+
+/// Images of two classes at `CLASS`, `N` and `SPLIT` of a pattern; the splits have these names.
+fn pictures(pattern: &str, splits: [&str; 2]) -> TempDir {
+    let folder = TempDir::new().expect("a temporary folder");
+    for (class, base) in [("bad", 0), ("good", 100)] {
+        for n in 0..IMAGES {
+            let name = pattern.replace("SPLIT", splits[usize::from(n >= TRAINED)]).replace("CLASS", class);
+            let name = name.replace("PART", &(n / 8).to_string()).replace('N', &format!("{n:02}.png"));
+            let file = folder.path().join(name);
+            put(&file, []);
+            GrayImage::from_pixel(2, 2, Luma([base + n as u8])).save(file).expect("the folder is ours");
+        }
+    }
+    folder
+}
+
+fn read_with(path: &Path, keys: &TableKeys) -> Result<Both, String> {
+    let both = detect(path).and_then(|(_, source)| source.with_keys(keys).load_both(&DataSpec::default()));
+    both.map_err(|error| error.to_string())
+}
+
+fn read(path: &Path) -> Both {
+    read_with(path, &TableKeys::default()).unwrap_or_else(|error| panic!("{error}"))
+}
+
+fn digests(both: &Both) -> [String; 2] {
+    [both.train.digest(), both.test.digest()]
+}
+
+fn line(both: &Both) -> &str {
+    both.train.line().expect("it says what was read")
+}
+
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
+}
+
+#[test]
+fn splits_are_found_by_all_their_names() {
+    let due = digests(&read(pictures("SPLIT/CLASS/N", ["train", "test"]).path()));
+    for (pattern, splits) in [
+        ("SPLIT/CLASS/N", ["Training", "Testing"]),
+        ("SPLIT/CLASS/N", ["seg_train", "seg_test"]),
+        ("SPLIT/SPLIT/CLASS/N", ["training_set", "test_set"]),
+        ("data/SPLIT/CLASS/N", ["train", "validation"]),
+        ("site/SPLIT/CLASS/N", ["train", "val"]),
+        ("SPLIT/CLASS/N", ["train_val", "test"]),
+        ("Train_Test/SPLIT/CLASS/N", ["train", "test"]),
+    ] {
+        assert_eq!(digests(&read(pictures(pattern, splits).path())), due, "{pattern} {splits:?}");
+    }
+}
+
+#[test]
+fn metadata_name_the_classes() {
+    let due = digests(&read(pictures("SPLIT/CLASS/N", ["train", "test"]).path()));
+    let folder = pictures("SPLIT/CLASS-N", ["train", "test"]);
+    let (mut table, mut lines) = ("\u{feff}file_name;label\r\n".to_owned(), String::new());
+    for class in ["good", "bad"] {
+        (0..TRAINED).for_each(|n| write!(table, "{class}-{n:02}.png;{class}\r\n").unwrap());
+        for n in TRAINED..IMAGES {
+            writeln!(lines, r#"{{"file_name": "{class}-{n:02}.png", "label": "{class}"}}"#).unwrap();
+        }
+    }
+    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    assert!(error.contains("train and test hold images without classes"), "{error}");
+    put(&folder.path().join("train/metadata.csv"), table);
+    put(&folder.path().join("test/metadata.jsonl"), lines);
+    assert_eq!(digests(&read(folder.path())), due);
+}
+
+#[test]
+fn without_labelled_images_to_judge_by_every_tenth_is_held_out() {
+    let due = digests(&read(pictures("CLASS/N", [""; 2]).path()));
+    let folder = pictures("train/CLASS/N", [""; 2]);
+    assert_eq!(digests(&read(folder.path())), due);
+    put(&folder.path().join("test/1.png"), fs::read(folder.path().join("train/bad/00.png")).unwrap());
+    let both = read(folder.path());
+    assert_eq!(digests(&both), due);
+    assert!(line(&both).ends_with("left out: test; every tenth image is held out"), "{}", line(&both));
+    let (_, source) = detect(folder.path()).unwrap();
+    assert_eq!(source.load(Split::Train, 0).unwrap().len(), 2 * IMAGES, "a worker trains on all of `train`");
+}
+
+#[test]
+fn images_deeper_in_a_class_belong_to_it() {
+    let due = digests(&read(pictures("CLASS/N", [""; 2]).path()));
+    assert_eq!(digests(&read(pictures("CLASS/SPLIT/N", ["", "more"]).path())), due);
+    let batches = pictures("CLASS/batch-PART/N", [""; 2]);
+    let keys = TableKeys { key: Some("none".into()), ..TableKeys::default() };
+    assert_eq!(digests(&read_with(batches.path(), &keys).unwrap()), due);
+    let (_, source) = detect(batches.path()).unwrap();
+    let as_clients = source.load(Split::Train, 0).unwrap();
+    assert!(
+        as_clients.line().unwrap().contains("if bad, good are classes, not clients, set `key = \"none\"`")
+    );
+}
+
+#[test]
+fn a_stray_image_makes_no_classes_of_clients() {
+    let folder = pictures("SPLIT/CLASS/N", ["north", "south"]);
+    put(&folder.path().join("north/logo.png"), []);
+    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    assert!(error.contains("north holds images of its own"), "{error}");
+}
+
+#[test]
+fn a_client_that_is_called_like_a_split_is_not_held_out_as_a_whole() {
+    let folder = pictures("north/CLASS/N", [""; 2]);
+    fs::rename(pictures("CLASS/N", [""; 2]).path(), folder.path().join("val-de-grace")).unwrap();
+    let both = read(folder.path());
+    let run = DataSpec { schema: both.train.schema().cloned(), ..DataSpec::default() };
+    assert_eq!(
+        detect(folder.path()).unwrap().1.load_as(&run, Split::Test).unwrap().digest(),
+        both.test.digest()
+    );
+}
+
+#[test]
+fn files_that_tell_of_images_in_folders_change_nothing() {
+    let folder = pictures("CLASS/N", [""; 2]);
+    let due = digests(&read(folder.path()));
+    put(&folder.path().join("embeddings.parquet"), fs::read(fixture("tables/polars.parquet")).unwrap());
+    for table in ["file_name,label\nbad/00.png,0\ngood/00.png,1\n", "file_name,label\n00.png,0\n01.png,1\n"] {
+        put(&folder.path().join("metadata.csv"), table);
+        assert_eq!(digests(&read(folder.path())), due, "{table}");
+    }
+}
+
+#[test]
+fn each_client_may_have_splits_of_its_own() {
+    let folder = pictures("north/SPLIT/CLASS/N", ["train", "test"]);
+    let south = pictures("SPLIT/CLASS/N", ["train", "test"]);
+    fs::rename(south.path(), folder.path().join("south")).unwrap();
+    let both = read(folder.path());
+    assert_eq!((both.train.len(), both.test.len()), (4 * TRAINED, 4 * (IMAGES - TRAINED)));
+    assert_eq!(both.train.keys().unwrap().names, ["north", "south"]);
+}
+
+#[test]
+fn one_of_the_sets_of_emnist_is_chosen_by_its_file() {
+    let folder = TempDir::new().unwrap();
+    let raw = folder.path().join("EMNIST/raw");
+    let write = |set: &str| {
+        for split in ["train", "test"] {
+            let images = [&[0, 0, 8, 3, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 1][..], &[7, 9]].concat();
+            put(&raw.join(format!("emnist-{set}-{split}-images-idx3-ubyte")), images);
+            put(&raw.join(format!("emnist-{set}-{split}-labels-idx1-ubyte")), [0, 0, 8, 1, 0, 0, 0, 2, 1, 0]);
+        }
+    };
+    write("digits");
+    assert_eq!(detect(folder.path()).unwrap().0, "emnist-digits");
+    assert_eq!(
+        line(&read(&folder.path().join("EMNIST"))),
+        "2 images of 1×1×1 (channels × rows × columns) in 2 classes"
+    );
+    write("letters");
+    let error = detect(folder.path()).unwrap_err().to_string();
+    assert!(error.contains("holds the sets emnist-digits, emnist-letters"), "{error}");
+    let letters = raw.join("emnist-letters-train-images-idx3-ubyte");
+    assert_eq!((detect(&letters).unwrap().0.as_str(), read(&letters).test.len()), ("emnist-letters", 2));
+}
+
+#[test]
+fn sites_that_number_the_classes_of_parquet_files_in_another_order_agree() {
+    let sources: [Source; 2] = ["cat-dog", "dog-cat"].map(|name| detect(&fixture(name)).unwrap().1);
+    let tell = |(source, name): (&Source, &str)| source.tell(&DataSpec::default(), name).unwrap();
+    let sites: Vec<Site> = sources.iter().zip(["a", "b"]).flat_map(tell).collect();
+    let run = DataSpec { schema: Some(agree_on(sites).unwrap().schema), ..DataSpec::default() };
+    let [one, other] = sources.map(|source| source.load_as(&run, Split::Train).unwrap());
+    assert_eq!(one.digest(), other.digest());
+    assert_eq!(other.line(), Some("21 images of 1×2×2 (channels × rows × columns): cat 7, dog 14"));
+}
+
+#[test]
+fn parquet_files_are_found_where_hugging_face_puts_them() {
+    let bytes = fs::read(fixture("cat-dog/train-00000-of-00001.parquet")).unwrap();
+    for (files, due) in [
+        (&["data/train-00000-of-00001.parquet", "data/validation-00000-of-00001.parquet"][..], (21, 21)),
+        (&["default/train/0000.parquet", "default/test/0000.parquet"], (21, 21)),
+        (&["train.parquet"], (19, 2)),
+    ] {
+        let folder = TempDir::new().unwrap();
+        for file in files {
+            put(&folder.path().join(file), &bytes);
+        }
+        let both = read(folder.path());
+        assert_eq!((both.train.len(), both.test.len()), due, "{files:?}");
+        assert_eq!(both.train.schema().unwrap().classes(), ["cat", "dog"]);
+    }
+}
+
+#[test]
+fn a_table_in_parquet_is_the_same_as_in_text() {
+    let with_dates = TableKeys { only: vec!["crp".into(), "seen".into()], ..TableKeys::default() };
+    for keys in [TableKeys::default(), with_dates] {
+        let due = read_with(&fixture("tables/ward.csv"), &keys).unwrap();
+        for writer in ["pandas", "gzip", "polars"] {
+            let both = read_with(&fixture(&format!("tables/{writer}.parquet")), &keys).unwrap();
+            assert_eq!(
+                (digests(&both), both.train.schema()),
+                (digests(&due), due.train.schema()),
+                "{writer}"
+            );
+        }
+    }
+}
+
+#[test]
+fn dates_are_inputs_where_their_order_is_clear_or_told() {
+    let folder = TempDir::new().unwrap();
+    let read = |date: &dyn Fn(usize, usize) -> String, dates| {
+        let mut text = "seen,diagnosis\n".to_owned();
+        for row in 0..24 {
+            writeln!(text, "{},{}", date(1 + row * 5 % 12, 1 + row % 7), ["ill", "well"][row % 2]).unwrap();
+        }
+        let file = folder.path().join("ward.csv");
+        put(&file, text);
+        let keys = TableKeys { only: vec!["seen".into()], dates, ..TableKeys::default() };
+        read_with(&file, &keys).map(|both| (digests(&both), both.train.schema().cloned()))
+    };
+    let due = read(&|day, month| format!("2024-{month:02}-{day:02}"), None).unwrap();
+    let american = |day, month| format!("{month}/{day}/2024");
+    assert_eq!(read(&|day, month| format!("{day:02}.{month:02}.2024"), None).unwrap(), due);
+    assert_eq!(read(&american, Some(DateOrder::MonthFirst)).unwrap(), due);
+    let error = read(&american, None).unwrap_err();
+    assert!(error.contains("`2/6/2024` can begin with the day or the month: set `dates`"), "{error}");
+    let later = read(&|day, month| american(day + 10, month), None).unwrap();
+    assert_eq!(later, read(&|day, month| format!("{}/{month}/2024", day + 10), None).unwrap());
+}
