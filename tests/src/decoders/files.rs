@@ -4,7 +4,7 @@ use super::Reader;
 use crate::memory_dir;
 use algorithms::Vectors;
 use data::{
-    Both, Sheet, Source, Split, TableKeys, TableSource, TextKey,
+    Both, Dataset, FolderKey, Sheet, Source, Split, TableKeys, TableSource, TextKey,
     formats::{cifar_binary::CifarBinary, idx::Idx, parquet::Parquet},
 };
 use identity::{Authority, Bundle, Role, Validity};
@@ -13,7 +13,7 @@ use proto::{
     names::{RunId, WorkerName},
 };
 use spec::{
-    DataSpec,
+    DataSpec, PartitionSpec,
     schema::{Schema, Site, agree_on},
 };
 use std::{
@@ -168,7 +168,16 @@ pub(super) fn images(data: &[u8]) -> bool {
     for file in ["train/a/1.png", "train/b/1.jpg", "test/a/1.png"] {
         put(&dir.path().join(file), data);
     }
-    load(&Source::Folder { path: dir.path().into(), size: None, mean: None, std: None }, 1)
+    load(
+        &Source::Folder {
+            path: dir.path().into(),
+            key: FolderKey::default(),
+            size: None,
+            mean: None,
+            std: None,
+        },
+        1,
+    )
 }
 
 /// A table; the first byte says whether it has a header and a key column.
@@ -196,7 +205,11 @@ pub(super) fn table(data: &[u8]) -> bool {
     let dir = memory_dir();
     let path = dir.path().join("table.csv");
     put(&path, data);
-    let source = Source::Table(TableSource { path, ..TableSource::default() });
+    // A table that has a column of this name is read with its dates.
+    let has_dates = data.windows(4).any(|word| word == b"seen");
+    let only = if has_dates { vec!["seen".to_owned()] } else { Vec::new() };
+    let source =
+        Source::Table(TableSource { path, test: None, keys: TableKeys { only, ..TableKeys::default() } });
     let Ok(Both { train, .. }) = source.load_both(&DataSpec::default()) else { return false };
     let schema = train.schema().cloned();
     assert!(schema.is_some() && !train.is_empty());
@@ -236,6 +249,18 @@ pub(super) fn leaf(data: &[u8]) -> bool {
     load(&Source::Leaf { path }, usize::from(*length))
 }
 
+/// A file that divides twelve examples among clients.
+pub(super) fn division(data: &[u8]) -> bool {
+    let dir = memory_dir();
+    let path = dir.path().join("clients");
+    put(&path, data);
+    let division = PartitionSpec::File { path: path.to_string_lossy().into_owned() };
+    let examples = Dataset::of_labels(vec![0; 12]);
+    let Ok(parts) = data::partition(&examples, &division, 2, 0) else { return false };
+    assert!(parts.iter().all(|part| !part.is_empty() && part.iter().all(|example| *example < 12)));
+    true
+}
+
 /// Valid files.
 pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
     match kind {
@@ -247,13 +272,13 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
             vec![[&[0, images.len() as u8, 0][..], &images, &labels].concat()]
         }
         "cifar" => vec![[&[1][..], &[3; 3073]].concat(), [&[0][..], &[3; 3074]].concat()],
-        "images" => vec![a_png()],
+        "images" => [vec![a_png()], files_in("images")].concat(),
         "csv" => vec![
             b"\x00x,y,label\n1,2,0\n3,4,1\n5,6.5,1\n-1e3,2,0\n".to_vec(),
             b"\x030,a,1.5\n1,b,2.5\n0,a,3\n".to_vec(),
             b"\x02x,key,label\n1,a,0\n3,b,1\n".to_vec(),
         ],
-        "table" => vec![a_table("", ",", "."), a_table("Report\n\n", ";", ",")],
+        "table" => [vec![a_table("", ",", "."), a_table("Report\n\n", ";", ",")], files_in("table")].concat(),
         "schema" => {
             let table = a_table("", ",", ".");
             let keys = TableKeys::default();
@@ -263,6 +288,7 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
             let letters = br#"{"site":"a","characters":"\n abc\u00e4\u00df"}"#.to_vec();
             vec![schema.to_json().into_bytes(), serde_json::to_vec(&told).expect("JSON"), letters]
         }
+        "division" => vec!["a\nb\n".repeat(6).into_bytes(), br#"{"a": [0, 5], "b": [11]}"#.into(), b"[[1, 1], [2]]".into()],
         "text" => vec![
             b"\x09ANNA:\nGood morrow, all.\n\nBERT:\nAnd to you, good Anna, and to all.\n\nANNA:\nFarewell.\n".to_vec(),
         ],
@@ -278,6 +304,15 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
             fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).into_iter().collect()
         }
     }
+}
+
+/// Contents of the files in a folder of `samples/`, in the order of their names.
+fn files_in(folder: &str) -> Vec<Vec<u8>> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/decoders/samples").join(folder);
+    let entries = fs::read_dir(folder).expect("the folder is part of the sources");
+    let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("it can be listed").path()).collect();
+    files.sort();
+    files.iter().map(|file| fs::read(file).expect("it was just listed")).collect()
 }
 
 fn a_table(title: &str, separator: &str, decimal: &str) -> Vec<u8> {

@@ -6,6 +6,7 @@
 
 mod files;
 mod packed;
+mod revocations;
 mod wire;
 
 use std::fs;
@@ -24,7 +25,7 @@ pub const DECODERS: &[(&str, Decoder)] = &[
     ("run_json", wire::run_json),
     ("names", wire::names),
     ("token", wire::token),
-    ("revocations", wire::revocations),
+    ("revocations", revocations::list),
     ("event", wire::event),
     ("bundle", files::bundle),
     ("state", files::state),
@@ -37,6 +38,7 @@ pub const DECODERS: &[(&str, Decoder)] = &[
     ("schema", files::schema),
     ("text", files::text),
     ("leaf", files::leaf),
+    ("division", files::division),
 ];
 
 /// The decoder of a name.
@@ -53,10 +55,10 @@ pub fn samples(name: &str) -> Vec<Vec<u8>> {
     match name {
         "run_toml" | "run_json" | "assignment" => wire::samples(name),
         "token" => vec![identity::Token::create(identity::Fingerprint::of(b"a")).text().into_bytes()],
-        "revocations" => vec![wire::a_list()],
+        "revocations" => vec![revocations::sample()],
         "event" => wire::events(),
         "bundle" | "state" | "idx" | "cifar" | "parquet" | "images" | "csv" | "table" | "schema" | "text"
-        | "leaf" => files::samples(name),
+        | "leaf" | "division" => files::samples(name),
         "messages" => wire::an_upload(),
         "compressed" => packed::samples(),
         "names" => vec![b"worker-1".to_vec()],

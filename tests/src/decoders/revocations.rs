@@ -1,0 +1,55 @@
+//! Decoder of the list of revoked certificates that peers pass on. Its lines are read only behind a right signature, so
+//! the authority's key is at hand here and signs whatever the input says.
+
+use crate::memory_dir;
+use identity::{Authority, Revocations, Role, Validity};
+use std::{fmt::Write, sync::LazyLock};
+use tokio_rustls::rustls::{
+    SignatureScheme,
+    crypto::ring::sign::any_ecdsa_type,
+    pki_types::{PrivateKeyDer, pem::PemObject},
+    sign::Signer,
+};
+
+/// Start of a list's last line.
+const SIGNATURE: &str = "signature ";
+
+static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| {
+    Authority::create("fuzz", Validity::lasting(1_000, 1 << 32)).expect("the library makes authorities")
+});
+
+static SIGNER: LazyLock<Box<dyn Signer>> = LazyLock::new(|| {
+    let dir = memory_dir();
+    let file = dir.path().join("authority.pem");
+    AUTHORITY.save(&file).expect("the folder is ours");
+    let key = PrivateKeyDer::from_pem_file(file).expect("it was just written");
+    let key = any_ecdsa_type(&key).expect("an authority's key is on a curve");
+    key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]).expect("the curve is P-256")
+});
+
+/// A list of revoked certificates; the signature is made right unless the first byte is odd.
+pub(super) fn list(data: &[u8]) -> bool {
+    let Some((first, content)) = data.split_first() else { return false };
+    let mut text = String::from_utf8_lossy(content).into_owned();
+    if first & 1 == 0 {
+        text = signed(text.rsplit_once(SIGNATURE).map_or(&text, |(body, _)| body));
+    }
+    let Ok(list) = Revocations::read(&text, AUTHORITY.certificate()) else { return false };
+    assert_eq!(Revocations::read(list.text(), AUTHORITY.certificate()), Ok(list));
+    true
+}
+
+fn signed(body: &str) -> String {
+    let mut text = format!("{body}{SIGNATURE}");
+    for byte in SIGNER.sign(body.as_bytes()).expect("the library signs") {
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
+}
+
+/// Two holders on a list.
+pub(super) fn sample() -> Vec<u8> {
+    let revoke = |list: &Revocations, name| AUTHORITY.revoke(list, Role::Peer, name, 2_000);
+    let list = revoke(&Revocations::default(), "p1").and_then(|list| revoke(&list, "p2"));
+    [&[0], list.expect("the library signs").text().as_bytes()].concat()
+}
