@@ -76,6 +76,13 @@ fn unread(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(code, format!("cannot read {}: {error}", path.display()))
 }
 
+/// Warns where the name of a file promises one of some other formats than the one that is written.
+pub(crate) fn warn_of_ending(file: &Path, format: &str, others: &[&str]) {
+    if file.extension().is_some_and(|ending| others.iter().any(|other| ending.eq_ignore_ascii_case(other))) {
+        note(format!("warning: {} holds {format}, whatever its name says", file.display()));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

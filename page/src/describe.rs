@@ -1,6 +1,9 @@
 //! Runs and workers in words and as JSON: the documented output of `--json`.
 
-use crate::table::{self, or_dash, percent};
+use crate::{
+    scores,
+    table::{self, or_dash, percent},
+};
 use proto::{
     event::Metrics,
     spec::RunSpec,
@@ -184,6 +187,10 @@ pub fn detail_text(detail: &RunDetail) -> String {
     if !metrics.is_empty() {
         section(metrics_table(&metrics));
     }
+    let schema = RunSpec::from_json(&detail.spec).ok().and_then(|spec| spec.data.schema);
+    scores::tables(&metrics, &schema.map(|schema| schema.classes()).unwrap_or_default())
+        .into_iter()
+        .for_each(section);
     text
 }
 
@@ -199,16 +206,18 @@ fn queries(spec: &str, metrics: &[Metrics]) -> Option<String> {
     Some(format!("{}{whole} by {updates} counted updates", table::count(asked)))
 }
 
-/// How many rounds were void, which happens with secure aggregation alone. Where no round tells how many took part, that
-/// is a secret.
+/// How many rounds were void, which happens with secure aggregation alone. Where no round of a private run tells how many
+/// took part, that is a secret.
 fn void(spec: &str, metrics: &[Metrics]) -> String {
     let empty = metrics.iter().filter(|line| line.participants == 0).count();
-    let is_told = empty > 0 && empty < metrics.len() && secure(spec).is_some();
+    let is_told = RunSpec::from_json(spec).is_ok_and(|spec| {
+        empty > 0 && spec.secure.is_some() && (spec.privacy.is_none() || empty < metrics.len())
+    });
     if is_told { format!(", {empty} of them void: without a change") } else { String::new() }
 }
 
 /// Explains secure aggregation, if the run has it.
-fn secure(spec: &str) -> Option<String> {
+pub(crate) fn secure(spec: &str) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok().filter(|spec| spec.secure.is_some())?;
     let least = spec.least_updates();
     Some(format!("yes: the coordinator gets sums of at least {least} updates, and no single one"))
@@ -276,7 +285,7 @@ mod tests {
             participants.map(line).to_vec()
         };
         assert_eq!(void(&spec("[secure]"), &metrics([3, 0, 3])), ", 1 of them void: without a change");
-        assert_eq!(void(&spec("[secure]"), &metrics([0; 3])), "", "it is a secret who took part");
+        assert_eq!(void(&spec("[secure]"), &metrics([0; 3])), ", 3 of them void: without a change");
         assert_eq!(void(&spec(""), &metrics([3, 0, 3])), "");
     }
 

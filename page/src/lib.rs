@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod peers;
 pub mod plot;
 pub mod process;
+mod scores;
 pub mod table;
 pub mod view;
 

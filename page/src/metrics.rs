@@ -251,6 +251,9 @@ const FIELDS: &[(&str, Kind, &str, Of)] = &[
         Some(run.totals.bytes_up as f64)
     }),
     ("events", Kind::Counter, "Events in the run's log", |run| Some(run.events as f64)),
+    ("secure", Kind::Gauge, "1 if the coordinator gets sums of masked updates, and no single one", |run| {
+        Some(f64::from(run.void_rounds.is_some()))
+    }),
     (
         "rounds_void",
         Kind::Counter,

@@ -325,6 +325,9 @@ pub struct Metrics {
     /// How the workers fare by each metric that the model names itself, every worker counted alike.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub client_metrics: BTreeMap<String, Spread>,
+    /// Scores of each worker whose owner lets them be shown under its name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub by_worker: BTreeMap<String, WorkerScores>,
     /// The best round so far, once one was evaluated, in a run that asks for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub best: Option<BestRound>,
@@ -360,6 +363,7 @@ impl Metrics {
             clients: None,
             eval_metrics: BTreeMap::new(),
             client_metrics: BTreeMap::new(),
+            by_worker: BTreeMap::new(),
             best: None,
             bytes_down: 0,
             bytes_up: 0,
@@ -389,6 +393,19 @@ pub struct ClientScores {
     pub confusion: Option<Confusion>,
     /// Area under the ROC curve of each class over all predictions, if the run asks for details and has few classes;
     /// null where only one kind of example was seen.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub auc: Vec<Option<f64>>,
+}
+
+/// How a model does on one worker's held-out set.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct WorkerScores {
+    /// Accuracy, loss and the metrics that the model names itself, as far as it has them.
+    pub metrics: BTreeMap<String, f64>,
+    /// Counts of (label, prediction), if the run asks for details and has few classes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confusion: Option<Confusion>,
+    /// Area under the ROC curve of each class, beside these counts; null where only one kind of example was seen.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auc: Vec<Option<f64>>,
 }

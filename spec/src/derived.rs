@@ -27,6 +27,7 @@ use privacy::{
     rotation::{Rotation, padded},
     spec::MechanismKind,
 };
+use std::collections::BTreeMap;
 use std::{num::NonZeroU64, sync::Arc};
 
 impl RunSpec {
@@ -39,16 +40,19 @@ impl RunSpec {
     }
 
     /// Notes in a file of the run's model, so that it can be used without the run file: the data's schema and
-    /// the network. Nothing for a run without a schema.
-    pub fn notes(&self) -> Vec<(String, String)> {
+    /// the network. Nothing for a run without a schema, but the network of a text's: its alphabet is the plain one.
+    pub fn notes(&self) -> BTreeMap<String, String> {
         self.notes_with(self.data.schema.as_ref())
     }
 
     /// Notes in a file of a model whose schema the data alone decide.
-    pub fn notes_with(&self, schema: Option<&schema::Schema>) -> Vec<(String, String)> {
-        let Some(schema) = schema else { return Vec::new() };
+    pub fn notes_with(&self, schema: Option<&schema::Schema>) -> BTreeMap<String, String> {
+        if schema.is_none() && !matches!(self.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. }) {
+            return BTreeMap::new();
+        }
         let network = serde_json::to_string(&self.model).expect("names and finite numbers only");
-        vec![("schema".to_owned(), schema.to_json()), ("network".to_owned(), network)]
+        let schema = schema.map(|schema| ("schema".to_owned(), schema.to_json()));
+        schema.into_iter().chain([("network".to_owned(), network)]).collect()
     }
 
     /// The model, if it is somebody's own.
@@ -385,6 +389,14 @@ impl RunSpec {
             3 => Some("with three workers every round needs all of them; from four on, one may be away"),
             _ => None,
         }
+    }
+
+    /// Advice to whoever submits a run with masks and without noise.
+    pub fn masks_alone(&self) -> Option<&'static str> {
+        (self.secure.is_some() && self.privacy.is_none()).then_some(
+            "masks hide an update within its round, but sums of rounds with other members can tell updates apart: noise \
+             shares beside them prevent that, as in deploy/samples/run-secure-private.toml",
+        )
     }
 
     /// Whether masked updates are integers of 32 bits, and not of 64.

@@ -191,6 +191,12 @@ mod tests {
     }
 
     #[test]
+    fn whoever_submits_masks_without_noise_is_told_of_noise_shares() {
+        assert!(read("[secure]\n").unwrap().masks_alone().unwrap().contains("noise shares"));
+        assert_eq!(read("").unwrap().masks_alone(), None);
+    }
+
+    #[test]
     fn what_needs_a_single_update_is_refused_by_name() {
         for (rest, key) in [
             ("[secure]\nbits=32", "secure.range: missing, expected the largest change"),

@@ -17,6 +17,7 @@ use training::{Resources, objective};
 /// A worker's configuration. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a key of a file")]
 pub struct Config {
     /// Unique in the fleet. A worker that comes back under its name is the same worker: its client
     /// state belongs to the name.
@@ -57,6 +58,9 @@ pub struct Config {
     /// at least 5 rows. Without that, such a run needs its schema in the run file.
     #[serde(default = "yes")]
     pub describes_data: bool,
+    /// Whether a run's metrics show the scores on its held-out data under its name, beside those of all workers together.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tells_scores: bool,
     /// Address at which the worker tells its own health (`grpc.health.v1`, in clear and to everybody who asks);
     /// absent: nowhere.
     #[serde(default, deserialize_with = "address", skip_serializing_if = "Option::is_none")]
@@ -134,6 +138,7 @@ impl Config {
             precision: Precision::default(),
             until_done: false,
             describes_data: true,
+            tells_scores: false,
             health: None,
             datasets: BTreeMap::new(),
             models: BTreeMap::new(),

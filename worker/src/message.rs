@@ -306,8 +306,8 @@ fn evaluation(m: &v1::EvaluationRequest) -> Result<Command, MessageError> {
         .map_err(|problem| MessageError { what: "evaluation request", problem })
 }
 
-/// Makes the wire's report of an evaluation.
-pub fn report(run: &RunId, round: u64, judged: Judged) -> v1::EvaluationReport {
+/// Makes the wire's report of an evaluation; `by_name`: it may be shown under the worker's name.
+pub fn report(run: &RunId, round: u64, judged: Judged, by_name: bool) -> v1::EvaluationReport {
     let Judged { shared: Measured { scores: shared, metrics }, personal, details } = judged;
     let Details { confusion, parts, scores: ranked } = details.unwrap_or_default();
     let cell = |Cell { label, prediction, count }: Cell| v1::ConfusionCell { label, prediction, count };
@@ -341,6 +341,7 @@ pub fn report(run: &RunId, round: u64, judged: Judged) -> v1::EvaluationReport {
         calibration: parts.into_iter().map(part).collect(),
         metrics: proto::metrics::write(&metrics),
         scores: ranked.into_iter().map(score).collect(),
+        by_name,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use ::worker::rules::{Answer, OwnRules};
 use proto::digest::Digest;
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use std::{
     fs,
     io::{self, Write},
@@ -15,6 +15,7 @@ use toml::Spanned;
 #[derive(Deserialize)]
 struct File {
     rules: Option<Section>,
+    secure: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -31,6 +32,12 @@ pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String
     };
     let own = section.own.ok_or("`[rules]` is there without `own`; add `own = []` to it")?;
     let mut listed = match own.get_ref() {
+        // A worker that masks its updates runs listed algorithms alone, and the list would end all others.
+        OwnRules::Any(Answer::Allowed) if file.secure.is_some() => {
+            return Err(format!(
+                "`own = \"allowed\"` does not hold in runs with [secure]; write `own = [\"{digest}\"]`"
+            ));
+        }
         OwnRules::Any(Answer::Allowed) => return Ok(None),
         OwnRules::Listed(listed) if listed.contains(&digest) => return Ok(None),
         OwnRules::Any(Answer::Refused) => Vec::new(),
@@ -87,6 +94,11 @@ mod tests {
         for own in ["\"allowed\"".to_owned(), format!("[\"{a}\"]")] {
             assert_eq!(allow(&with(&own), a).unwrap(), None);
         }
+        assert!(
+            allow(&(with("\"allowed\"") + "[secure]"), a)
+                .unwrap_err()
+                .contains("does not hold in runs with [secure]")
+        );
         assert!(allow("[rules]\n", a).unwrap_err().contains("own = []"));
         assert!(allow(&with("3"), a).unwrap_err().contains("list of digests"));
     }

@@ -75,7 +75,10 @@ pub(super) fn run(program: &Program) -> Result<Report, String> {
     if !plain.is_finite() {
         findings.push(format!("a vector is not finite after {} rounds", plain.rounds));
     } else if end > start {
-        findings.push("it moves away from the optimum; a smaller step of the server may help".to_owned());
+        findings.push(
+            "it moves away from the optimum; smaller steps, of the server or of the clients, may help"
+                .to_owned(),
+        );
     }
     if plain.is_finite() {
         findings.extend(balance(program, &plain, &lossy));

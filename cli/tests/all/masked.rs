@@ -1,8 +1,8 @@
 //! Secure aggregation between real processes over TLS: the models are those of a run whose coordinator sees each update,
 //! through `kill -9`, too.
 
-use crate::fleet::{Fleet, WORKERS, draw_secret, until};
-use std::time::Duration;
+use crate::fleet::{Fleet, WORKERS, draw_secret, now_ms, until};
+use std::time::{Duration, Instant};
 
 const SCAFFOLD: &str = "algorithm = { kind = \"scaffold\" }\n";
 
@@ -34,24 +34,43 @@ fn a_secure_run_has_the_models_of_one_that_is_not() {
     }
 }
 
+/// Events with which the phases of a round begin, and how many updates are in by then: training, uploading, taking the
+/// masks off, and the time between two rounds.
+const PHASES: [(&str, usize); 4] =
+    [("round_opened", 0), ("update_applied", 1), ("update_applied", WORKERS), ("round_committed", WORKERS)];
+
+/// Tells whether a phase has begun in a round that was opened after so many events, or the run is over.
+fn has_begun(fleet: &Fleet, before: usize, phase: usize) -> bool {
+    let (wanted, updates) = PHASES[phase];
+    let events = fleet.watched();
+    let mut applied = 0;
+    let mut since = events.iter().skip(before).skip_while(|event| event["event"] != "round_opened");
+    let is_there = since.any(|event| {
+        applied += usize::from(event["event"] == "update_applied");
+        event["event"] == wanted && applied >= updates
+    });
+    is_there || events.iter().any(|event| event["event"] == "finished")
+}
+
 #[test]
-fn a_secure_run_survives_kills_and_has_the_same_models() {
-    const ROUNDS: u64 = 8;
+fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
+    const ROUNDS: u64 = 60;
     let mut fleet = Fleet::new(true);
     fleet.share_secret();
     fleet.start();
-    let plain = fleet.submit_with(ROUNDS, 400, SCAFFOLD);
+    let plain = fleet.submit_with(ROUNDS, 20, SCAFFOLD);
     assert_eq!(end(&fleet, &plain), "finished");
-    let secure = fleet.submit_with(ROUNDS, 400, &format!("{SCAFFOLD}[secure]\n"));
-    for victim in [WORKERS, 0, WORKERS, 1, 2, WORKERS] {
-        let rounds = || {
-            let shown = fleet.ask(&["run", "show", &secure]).ok()?;
-            Some(shown[0]["metrics"].as_array()?.len())
-        };
-        let before = until("the run's metrics", rounds);
-        until("another round", || rounds().filter(|now| *now > before || *now as u64 == ROUNDS));
-        // In the middle of a round, wherever that is.
-        std::thread::sleep(Duration::from_millis(37 * victim as u64));
+    let secure = fleet.submit_with(ROUNDS, 20, &format!("{SCAFFOLD}[secure]\n"));
+    let mut watching = fleet.watch(&secure);
+    // Every worker is a helper, too.
+    for (kill, victim) in [0, WORKERS, 1].into_iter().cycle().take(3 * PHASES.len()).enumerate() {
+        let (before, began) = (fleet.watched().len(), Instant::now());
+        while !has_begun(&fleet, before, kill / 3) {
+            assert!(began.elapsed() < Duration::from_mins(3), "{:?} does not come", PHASES[kill / 3]);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        // Another instant of the phase in each run of the test.
+        std::thread::sleep(Duration::from_millis(now_ms() % 10));
         if victim == WORKERS {
             fleet.kill_coordinator();
             fleet.start_coordinator();
@@ -60,8 +79,23 @@ fn a_secure_run_survives_kills_and_has_the_same_models() {
             fleet.start_worker(victim);
         }
     }
-    assert_eq!(end(&fleet, &secure), "finished");
+    assert!(watching.wait().unwrap().success());
     assert_eq!(fleet.results(&secure), fleet.results(&plain));
+}
+
+#[test]
+fn a_run_of_void_rounds_alone_fails_and_says_so_everywhere() {
+    let mut fleet = Fleet::new(false);
+    fleet.share_secret();
+    fleet.start();
+    let run = fleet.submit_with(2, 5, "[secure]\nbits = 32\nrange = 1e-6\nweight = 600\n");
+    let shown = until("its end", || {
+        let shown = fleet.ask(&["run", "show", &run]).ok()?.remove(0);
+        ["failed", "finished"].contains(&shown["state"].as_str()?).then_some(shown)
+    });
+    assert!(shown["reason"].as_str().unwrap().starts_with("2 rounds in a row are void"), "{shown}");
+    until("the page", || fleet.page(&format!("/runs/{run}")).contains("and no single one").then_some(()));
+    assert!(fleet.page("/metrics").contains(&format!("starling_secure{{run=\"{run}\"}} 1")));
 }
 
 #[test]

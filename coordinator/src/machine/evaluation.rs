@@ -13,7 +13,7 @@ use super::{Action, roster::Roster};
 use algorithms::evaluation::{
     ACCURACY, Criteria, Details, Goal, LOSS, Metrics, Patience, Selection, Spread, Tally,
 };
-use proto::event::{self, ClientScores, PersonalScores};
+use proto::event::{self, ClientScores, PersonalScores, WorkerScores};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +44,8 @@ pub struct Evaluated {
     pub personal: Option<Federated>,
     /// Details for which the run asks beyond that.
     pub details: Option<Box<Details>>,
+    /// Whether the worker's owner lets the scores be shown under its name.
+    pub by_name: bool,
 }
 
 impl From<Federated> for Evaluated {
@@ -87,23 +89,50 @@ pub struct Findings {
     pub metrics: Metrics,
     /// Spread of each of these metrics over the workers.
     pub spreads: BTreeMap<String, Spread>,
+    /// Scores of the workers that may be named.
+    pub by_worker: BTreeMap<String, WorkerScores>,
 }
 
 impl Findings {
     /// Writes the findings into the round's line.
     pub fn tell(self, line: &mut event::Metrics) {
-        let Self { sums, clients, metrics, spreads } = self;
+        let Self { sums, clients, metrics, spreads, by_worker } = self;
         line.clients = clients;
-        (line.federated_loss, line.federated_accuracy) = if metrics.has_scores() {
-            (metrics.value(LOSS), metrics.value(ACCURACY))
-        } else if sums.predictions > 0 {
-            (Some(sums.loss()), Some(sums.accuracy()))
-        } else {
-            (None, None)
-        };
+        (line.federated_loss, line.federated_accuracy) = loss_and_accuracy(sums, &metrics);
         line.eval_metrics = metrics.others();
         line.client_metrics = spreads;
+        line.by_worker = by_worker;
     }
+}
+
+/// Loss and accuracy: as the model measures them by name, or else from the sums.
+fn loss_and_accuracy(sums: Federated, metrics: &Metrics) -> (Option<f64>, Option<f64>) {
+    if metrics.has_scores() {
+        (metrics.value(LOSS), metrics.value(ACCURACY))
+    } else if sums.predictions > 0 {
+        (Some(sums.loss()), Some(sums.accuracy()))
+    } else {
+        (None, None)
+    }
+}
+
+/// Scores of one worker; nothing if it has measured nothing.
+fn worker_scores(sums: Federated, named: &Metrics, details: Option<&Details>) -> Option<WorkerScores> {
+    let (loss, accuracy) = loss_and_accuracy(sums, named);
+    let mut metrics = named.others();
+    metrics.extend(
+        [(LOSS, loss), (ACCURACY, accuracy)]
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), value?))),
+    );
+    let mut tally = Tally::default();
+    if let Some(details) = details {
+        tally.add(details);
+    }
+    let auc = tally.areas();
+    // There are areas of few classes alone, whose counts fit into every line.
+    let confusion = tally.confusion().filter(|_| !auc.is_empty());
+    (!metrics.is_empty()).then_some(WorkerScores { metrics, confusion, auc })
 }
 
 /// The reports of an evaluation so far.
@@ -113,13 +142,18 @@ pub(super) struct Reports {
     personal: BTreeMap<String, Federated>,
     metrics: BTreeMap<String, Metrics>,
     tally: Tally,
+    by_worker: BTreeMap<String, WorkerScores>,
 }
 
 impl Reports {
     fn add(&mut self, worker: &str, report: Evaluated) {
-        let Evaluated { shared, metrics, personal, details } = report;
+        let Evaluated { shared, metrics, personal, details, by_name } = report;
         if !shared.is_possible() {
             return;
+        }
+        let details = details.filter(|told| told.is_possible(shared.predictions, shared.correct));
+        if by_name && let Some(scores) = worker_scores(shared, &metrics, details.as_deref()) {
+            self.by_worker.insert(worker.to_owned(), scores);
         }
         self.shared.insert(worker.to_owned(), shared);
         if !metrics.is_empty() {
@@ -128,7 +162,7 @@ impl Reports {
         if let Some(personal) = personal.filter(Federated::is_possible) {
             self.personal.insert(worker.to_owned(), personal);
         }
-        if let Some(details) = details.filter(|told| told.is_possible(shared.predictions, shared.correct)) {
+        if let Some(details) = details {
             self.tally.add(&details);
         }
     }
@@ -148,7 +182,7 @@ impl Reports {
         // A model that measures one of the two by name has no other.
         let both = metrics.get(LOSS).is_some() == metrics.get(ACCURACY).is_some();
         let clients = self.clients().filter(|_| both).map(Box::new);
-        Findings { sums: self.sums(), clients, metrics, spreads }
+        Findings { sums: self.sums(), clients, metrics, spreads, by_worker: self.by_worker.clone() }
     }
 
     /// Adds the reports in name order, so that sums do not depend on who answered first.
@@ -281,6 +315,17 @@ mod tests {
         let confusion = clients.confusion.unwrap();
         assert_eq!((confusion.classes, confusion.counts), (2, vec![35, 0, 5, 0]));
         assert_eq!(Reports::default().clients(), None);
+    }
+
+    #[test]
+    fn only_a_worker_whose_owner_allows_it_is_named() {
+        let mut reports = Reports::default();
+        reports.add("shy", of(10, 5, 20.0).into());
+        reports.add("open", Evaluated { by_name: true, ..of(4, 3, 2.0).into() });
+        reports.add("idle", Evaluated { by_name: true, ..Evaluated::default() });
+        let metrics = BTreeMap::from([("accuracy".to_owned(), 0.75), ("loss".to_owned(), 0.5)]);
+        let due = BTreeMap::from([("open".to_owned(), WorkerScores { metrics, ..WorkerScores::default() })]);
+        assert_eq!(reports.findings().by_worker, due);
     }
 
     /// Three workers report, of which the second makes no prediction that could be right or wrong.

@@ -551,11 +551,11 @@ impl Machine {
     pub(super) fn advance(&mut self, out: &mut Vec<Action>) {
         if self.evaluation.unevaluated {
             self.resume_evaluation(out);
-        } else if self.open.round >= self.rules.rounds {
-            self.end(End::Finished, out);
-        } else if let Some(reason) = self.open.take_void_failure() {
+        } else if let Some(reason) = self.open.take_void_failure(self.rules.rounds) {
             // What is wrong would be so in the next round, too.
             self.end(End::Failed(reason), out);
+        } else if self.open.round >= self.rules.rounds {
+            self.end(End::Finished, out);
         } else if let Some(reason) = self.spent.clone() {
             self.end(End::Exhausted(reason), out);
         } else if self.stops(out) {

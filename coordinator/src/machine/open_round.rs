@@ -361,13 +361,16 @@ impl OpenRound {
         }
     }
 
-    /// Takes the reason for which the run fails, if its rounds are void one after the other.
-    pub(super) fn take_void_failure(&mut self) -> Option<String> {
-        if self.voids < VOIDS {
+    /// Takes the reason for which the run fails, if several of its `rounds` are void one after the other, or all.
+    pub(super) fn take_void_failure(&mut self, rounds: u64) -> Option<String> {
+        let voids = self.voids;
+        if u64::from(voids) < rounds.clamp(1, VOIDS.into()) {
             return None;
         }
         let reason = self.void.take().unwrap_or_default();
-        Some(format!("{VOIDS} rounds in a row are void; the last one: {reason}"))
+        let count =
+            if voids == 1 { "its one round is".to_owned() } else { format!("{voids} rounds in a row are") };
+        Some(format!("{count} void; the last one: {reason}"))
     }
 }
 

@@ -31,4 +31,5 @@ pub fn redact_metrics(metrics: &mut Metrics) {
     (metrics.participants, metrics.rejected) = (0, 0);
     (metrics.bytes_down, metrics.bytes_up) = (0, 0);
     metrics.clients = None;
+    metrics.by_worker.clear();
 }

@@ -16,6 +16,7 @@ pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
         calibration,
         metrics,
         scores,
+        by_name,
         ..
     } = report;
     let (metrics, fault) = proto::metrics::read(&metrics);
@@ -48,5 +49,5 @@ pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
         let parts = calibration.into_iter().map(part).collect();
         Box::new(Details { confusion, parts, scores: scores.into_iter().map(score).collect() })
     });
-    Evaluated { shared: Federated { predictions, correct, loss_sum }, metrics, personal, details }
+    Evaluated { shared: Federated { predictions, correct, loss_sum }, metrics, personal, details, by_name }
 }

@@ -116,7 +116,7 @@ fn export_header(record: &RunRecord, model: VectorRef, average: String) -> Expor
         file: record.file.as_ref().map(|file| file.parts.clone()).unwrap_or_default(),
     });
     let [buffers, constants] = others(record);
-    let mut notes = record.spec.notes().into_iter().map(|(_, text)| text);
+    let mut notes = record.spec.notes();
     ExportHeader {
         run: record.id.clone(),
         name: record.spec.name.clone(),
@@ -128,7 +128,7 @@ fn export_header(record: &RunRecord, model: VectorRef, average: String) -> Expor
         buffers,
         constants,
         best: None,
-        schema: notes.next().unwrap_or_default(),
-        network: notes.next().unwrap_or_default(),
+        schema: notes.remove("schema").unwrap_or_default(),
+        network: notes.remove("network").unwrap_or_default(),
     }
 }

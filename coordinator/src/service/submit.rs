@@ -67,8 +67,9 @@ pub(super) async fn submit(
     save_first(&service.parts.store, &record, &[submitted], aggregator.as_deref())
         .inspect_err(|status| note_full_disk(service, status))?;
     service.parts.health.works(Part::Store);
-    let few = record.spec.few_workers().map(str::to_owned);
-    let notes = best::unjudged(&record.spec, service.parts.host.as_ref()).into_iter().chain(few).collect();
+    let advice =
+        [record.spec.few_workers(), record.spec.masks_alone()].into_iter().flatten().map(str::to_owned);
+    let notes = best::unjudged(&record.spec, service.parts.host.as_ref()).into_iter().chain(advice).collect();
     let summary = start_run(service, record, aggregator)?;
     service.parts.access.note(noted(peer, Action::Submitted, summary.id.as_str()));
     Ok(RunSummary { notes, ..summary })

@@ -23,7 +23,7 @@ pub fn detail(detail: &Detail) -> String {
             a href="/metrics" { "metrics" } a href=(format!("/runs/{id}.json")) { "JSON" }
         }
         h1 { (id) }
-        (facts(run))
+        (facts(run, &detail.spec))
         @if let Some(privacy) = &run.privacy { (promise(privacy)) }
         @if let Ok(svg) = &drawn { h2 { "Curves" } (picture(svg)) }
         (members(run))
@@ -65,7 +65,7 @@ fn goes_on(run: &Run) -> bool {
     matches!(run.summary.state(), RunState::Waiting | RunState::Running | RunState::Paused)
 }
 
-fn facts(run: &Run) -> Markup {
+fn facts(run: &Run, spec: &serde_json::Value) -> Markup {
     let summary = &run.summary;
     html! {
         dl {
@@ -79,6 +79,10 @@ fn facts(run: &Run) -> Markup {
             dt { "bytes" } dd { (bytes(run.totals.bytes_down)) " down, " (bytes(run.totals.bytes_up)) " up" }
             dt { "rejected" } dd { (run.totals.rejected) " updates" }
             dt { "algorithm" } dd { (summary.algorithm) ", model " (summary.model) ", data " (summary.data) }
+            @if let Some(meaning) = crate::describe::secure(&spec.to_string()) {
+                dt { "secure" } dd { (meaning) }
+                dt { "void" } dd { (run.void_rounds.unwrap_or_default()) " rounds since the coordinator started" }
+            }
             @if let Some(found) = &summary.best {
                 dt { "best" } dd { (best(found.round, &found.metric, found.value)) }
             }

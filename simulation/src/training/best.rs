@@ -35,7 +35,7 @@ pub(super) fn best_model(
     record: &RunRecord,
     model: &Model,
     weights: Option<&Vector>,
-    notes: &[(String, String)],
+    notes: &BTreeMap<String, String>,
 ) -> Result<Option<BestModel>, SimulationError> {
     let criterion = spec.evaluation.best.as_ref();
     let (Some(criterion), Some(w), Some((scored, digest))) = (criterion, weights, record.selected.best())
@@ -49,7 +49,7 @@ pub(super) fn best_model(
         ("round".to_owned(), found.round.to_string()),
         ("digest".to_owned(), digest.to_string()),
     ]);
-    metadata.extend(notes.iter().cloned());
+    metadata.extend(notes.clone());
     let model =
         save_safetensors(model, w, &metadata).map_err(|error| SimulationError::Failed(error.to_string()))?;
     Ok(Some(BestModel { found, model }))

@@ -189,6 +189,7 @@ impl Evaluator<'_> {
             metrics,
             personal: personal.map(|own| sums(own.scores)),
             details: told.flatten().map(Box::new),
+            by_name: false,
         }
     }
 

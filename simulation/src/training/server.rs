@@ -50,7 +50,7 @@ const STORE: &str = "store";
 pub(super) struct Server<'a> {
     pub(super) spec: Arc<RunSpec>,
     /// Metadata of a file of the model, about its data and its network.
-    pub(super) notes: Vec<(String, String)>,
+    pub(super) notes: BTreeMap<String, String>,
     pub(super) algorithm: &'a dyn Algorithm,
     pub(super) model: &'a Model,
     pub(super) shares: &'a Shares,
@@ -376,7 +376,7 @@ impl Server<'_> {
             ("digest".to_owned(), self.record.vectors[vector].to_string()),
         ]);
         metadata.extend(average.map(|name| ("average".to_owned(), name.to_owned())));
-        metadata.extend(self.notes.iter().cloned());
+        metadata.extend(self.notes.clone());
         let failed = |error: engine::EngineError| SimulationError::Failed(error.to_string());
         let Some((own, buffers)) = self.spec.external().zip(self.vectors.get(BUFFERS)) else {
             return save_safetensors(self.model, &self.vectors[vector], &metadata).map_err(failed);

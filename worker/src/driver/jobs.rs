@@ -73,6 +73,8 @@ pub(super) struct Jobs {
     /// Demands of the worker's owner on secure aggregation.
     secure: Option<Secure>,
     masking: Option<Masking>,
+    /// Whether the owner lets scores be shown under the worker's name.
+    tells_scores: bool,
     /// Threads that may compute.
     threads: usize,
     /// The last upload of a run that was found faulty, and why: never sent again.
@@ -98,6 +100,7 @@ impl Jobs {
             rules: config.rules.clone(),
             secure: config.secure.clone(),
             masking,
+            tells_scores: config.tells_scores,
             threads: config.training_threads(),
             faulty: BTreeMap::new(),
         }
@@ -345,7 +348,12 @@ impl Jobs {
         };
         let Scores { predictions, correct, .. } = scores.shared.scores;
         tracing::info!(%run, round, predictions, correct, "evaluated");
-        tell(&mut self.line, Body::Evaluation(message::report(run, *round, scores)), cancel).await;
+        tell(
+            &mut self.line,
+            Body::Evaluation(message::report(run, *round, scores, self.tells_scores)),
+            cancel,
+        )
+        .await;
     }
 
     async fn evaluate(&mut self, order: &Evaluation, cancel: &CancellationToken) -> Result<Judged, Ended> {

@@ -71,7 +71,7 @@ impl Description {
     /// Header of a model that is exported after so many training rounds.
     pub(super) fn header(&self, rounds: u64, model: &Arc<Vec<f32>>) -> v1::ExportHeader {
         let Self { context, tensors, .. } = self;
-        let mut notes = context.spec.notes().into_iter().map(|(_, text)| text);
+        let mut notes = context.spec.notes();
         v1::ExportHeader {
             run: context.spec.name.clone(),
             name: context.name.clone(),
@@ -82,8 +82,8 @@ impl Description {
                 length: model.len() as u64,
             }),
             tensors: tensors.clone(),
-            schema: notes.next().unwrap_or_default(),
-            network: notes.next().unwrap_or_default(),
+            schema: notes.remove("schema").unwrap_or_default(),
+            network: notes.remove("network").unwrap_or_default(),
             ..v1::ExportHeader::default()
         }
     }

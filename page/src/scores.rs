@@ -1,0 +1,56 @@
+//! The last evaluation by workers in tables: the rates of each class, and the scores of those who let themselves be named.
+
+use crate::table::{or_dash, percent, table};
+use proto::event::{Metrics, WorkerScores};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most classes that have a row each.
+const CLASSES: usize = 20;
+/// Name of all workers together, which no worker can have.
+const ALL: &str = "(all)";
+
+/// Tables of the last round that workers have evaluated; classes without one of these `names` are numbered.
+pub(crate) fn tables(metrics: &[Metrics], names: &[String]) -> Vec<String> {
+    let is_evaluated = |line: &&Metrics| line.clients.is_some() || !line.by_worker.is_empty();
+    let Some(line) = metrics.iter().rev().find(is_evaluated) else { return Vec::new() };
+    let heading = format!("worker, round {}", line.round);
+    let all = line.clients.as_ref().map(|clients| WorkerScores {
+        metrics: BTreeMap::new(),
+        confusion: clients.confusion.clone(),
+        auc: clients.auc.clone(),
+    });
+    let named = line.by_worker.iter().map(|(worker, scores)| (worker.as_str(), scores));
+    let judges = all.iter().map(|scores| (ALL, scores)).chain(named);
+    let classes: Vec<Vec<String>> =
+        judges.flat_map(|(worker, scores)| class_rows(worker, scores, names)).collect();
+    let columns = [&heading, "class", "examples", "sensitivity", "specificity", "precision", "F1", "AUC"];
+    let by_class = (!classes.is_empty()).then(|| table(&columns, &classes));
+    worker_table(&heading, &line.by_worker).into_iter().chain(by_class).collect()
+}
+
+fn worker_table(heading: &str, workers: &BTreeMap<String, WorkerScores>) -> Option<String> {
+    let names: BTreeSet<&str> =
+        workers.values().flat_map(|scores| scores.metrics.keys()).map(String::as_str).collect();
+    let row = |(worker, scores): (&String, &WorkerScores)| {
+        let value = |name: &&str| or_dash(scores.metrics.get(*name), |value| format!("{value:.4}"));
+        std::iter::once(worker.clone()).chain(names.iter().map(value)).collect()
+    };
+    let rows: Vec<Vec<String>> = workers.iter().map(row).collect();
+    let columns: Vec<&str> = std::iter::once(heading).chain(names.iter().copied()).collect();
+    (!rows.is_empty()).then(|| table(&columns, &rows))
+}
+
+fn class_rows(worker: &str, scores: &WorkerScores, names: &[String]) -> Vec<Vec<String>> {
+    let Some(confusion) = scores.confusion.as_ref().filter(|confusion| confusion.classes <= CLASSES) else {
+        return Vec::new();
+    };
+    let rates = confusion.by_class().into_iter().enumerate();
+    let rows = rates.map(|(class, rates)| {
+        let name = names.get(class).cloned().unwrap_or_else(|| class.to_string());
+        let shares = [rates.sensitivity, rates.specificity, rates.precision, rates.f1];
+        let area = or_dash(scores.auc.get(class).copied().flatten(), |area| format!("{area:.4}"));
+        let known = [worker.to_owned(), name, rates.examples.to_string()];
+        known.into_iter().chain(shares.map(|share| or_dash(share, percent))).chain([area]).collect()
+    });
+    rows.collect()
+}
