@@ -1,6 +1,6 @@
 """Rules as formulas: what they become, what the same methods compute with arrays, and what is refused.
 
-`python tests/test_rule.py` writes the file that the tests in Rust read.
+`python tests/test_rule.py` writes the files that the tests in Rust read.
 """
 
 import json
@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from starling.rule import (
@@ -35,6 +36,7 @@ ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "python/examples/rules.py"
 PROGRAMS = ROOT / "algorithms/tests/fixtures/own.json"
 PEERS = ROOT / "algorithms/tests/fixtures/own_peers.json"
+PATHS = ROOT / "algorithms/tests/fixtures/own_arrays.json"
 
 
 class ScaffoldAsWritten(Rule):
@@ -109,7 +111,6 @@ def test_the_formulas_are_those_that_the_program_is_tested_with():
 
 
 def test_the_same_methods_compute_with_arrays():
-    np = pytest.importorskip("numpy")
     server = SimpleNamespace(w=np.float32([1, 2]), v=np.float32([0, 1]))
     moved = load(f"{EXAMPLES}:Momentum").apply(server, SimpleNamespace(delta=np.float32([0.5, 0])), None)
     np.testing.assert_array_equal(moved["w"], np.float32([1.5, 2.9]))
@@ -117,6 +118,63 @@ def test_the_same_methods_compute_with_arrays():
     moved = Everything().apply(server, SimpleNamespace(delta=np.float32([0.5, -3])), facts)
     np.testing.assert_allclose(moved["w"], [1.5, 1])
     np.testing.assert_allclose(moved["v"], [-0.5, 3])
+
+
+class Zeros(SimpleNamespace):
+    """Vectors by name; one that nobody has set is 0."""
+
+    def __getattr__(self, name):
+        return 0.0
+
+
+def path_with_arrays(rule):
+    """The model after each round on the golden problem: five plain steps of 0.1, by the rule's methods themselves."""
+    problem = json.loads(PATHS.with_name("golden.json").read_text())["problem"]
+    a, b, sizes = (np.array(problem[key]) for key in ("A", "B", "sizes"))
+    server, states, path = Zeros(w=np.array(problem["w0"])), [Zeros() for _ in sizes], []
+    for cohort in problem["schedule"] * 2:
+        sent = []
+        for client in cohort:
+            own, at = states[client], Zeros(w=server.w)
+            plan, run = rule.plan(server, own), SimpleNamespace(start=server.w, lr=0.1, steps=5)
+            for step in range(1, run.steps + 1):
+                g = a[client] @ (at.w - b[client]) + plan.prox * (at.w - run.start)
+                g, run.step = g if plan.shift is None else g + plan.shift, step
+                has_step = "step" in vars(type(rule))
+                at = Zeros(**rule.step(at, g, run, server, own)) if has_step else Zeros(w=at.w - run.lr * g)
+            run.end, run.delta = at.w, at.w - run.start
+            up, kept = rule.finish(run, server, own)
+            states[client] = Zeros(**kept)
+            sent.append({**up, **rule.folds(SimpleNamespace(**up), run)})
+        weights = sizes[cohort] if rule.weighting == "examples" else None
+        mean = {name: np.average([one[name] for one in sent], 0, weights) for name in sent[0]}
+        server = Zeros(**rule.apply(server, SimpleNamespace(**mean), None))
+        path.append(server.w.tolist())
+    return path
+
+
+def paths():
+    return {name: path_with_arrays(load(f"{EXAMPLES}:{name}")) for name in ("Leash", "SparseMoves", "LocalAdam")}
+
+
+def test_the_methods_take_the_paths_that_the_program_is_tested_with():
+    recorded = json.loads(PATHS.read_text())
+    for name, path in paths().items():
+        np.testing.assert_allclose(path, recorded[name], rtol=0, atol=1e-13)
+
+
+@pytest.mark.parametrize(("name", "key"), [("PeerRule", "dpsgd_atc_eta0.1_T3"), ("Tracking", "gt_eta0.1_T3")])
+def test_a_peers_methods_are_the_reference_with_a_row_for_each_peer(name, key):
+    golden = json.loads((ROOT / "gossip/tests/fixtures/decentralised.json").read_text())
+    a, c, x = (np.array(golden[name]) for name in ("A", "C", "X0"))
+    ring = sum(np.roll(np.eye(4), by, 0) for by in (-1, 0, 1)) / 3
+    do = SimpleNamespace(lr=0.1, mix=lambda rows: ring @ rows, gradient=lambda rows: a * (rows - c))
+    do.train = lambda rows: rows - do.lr * do.gradient(rows)
+    rule = PeerRule() if name == "PeerRule" else load(f"{EXAMPLES}:{name}")
+    own = SimpleNamespace(x=x, **rule.begin(SimpleNamespace(x=x), do))
+    for due in golden[key]:
+        own = SimpleNamespace(**rule.round(own, do))
+        np.testing.assert_allclose(own.x, due["x"] if isinstance(due, dict) else due, rtol=0, atol=1e-12)
 
 
 def rule(**methods):
@@ -305,3 +363,4 @@ def test_single_peers_do_what_a_round_says_for_all_at_once(name):
 if __name__ == "__main__":
     PROGRAMS.write_text(written(programs()))
     PEERS.write_text(written(peer_programs()))
+    PATHS.write_text(written(paths()))

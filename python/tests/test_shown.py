@@ -49,7 +49,7 @@ def test_a_loss_looks_at_the_weights_that_an_algorithm_shows():
     expected.backward()
     gradient = torch.cat([p.grad.flatten() for p in fresh.parameters()])
     assert abs(told - float(expected.detach())) < 1e-5
-    torch.testing.assert_close(binary.gradient[: binary.trained], gradient, atol=1e-5, rtol=0)
+    torch.testing.assert_close(binary.gradient[: binary.trained], gradient, atol=1e-6, rtol=0)
 
     # An evaluation compares the measured model with itself.
     total, count = binary.ask("evaluate", client=None, split="held_out")["metrics"]["loss"]

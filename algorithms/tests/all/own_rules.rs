@@ -42,9 +42,28 @@ fn momentum_is_fedavgm_to_the_bit_with_any_value_of_its_key() {
 fn scaffold_is_the_reference_and_the_rule_in_rust() {
     let reference = &golden().trajectories["scaffold"].w;
     let ours = follow::<f64>("own", &own("Scaffold"));
-    assert!(distance(&ours[..reference.len()], reference) < 1e-9);
-    assert!(distance(&ours, &follow::<f64>("scaffold", &json!({}))) < 1e-12);
-    assert!(distance(&follow::<f32>("own", &own("Scaffold")), &follow::<f32>("scaffold", &json!({}))) < 2e-5);
+    let in_f32 = [follow::<f32>("own", &own("Scaffold")), follow::<f32>("scaffold", &json!({}))];
+    for (found, most) in [
+        // The reference has twelve decimals.
+        (distance(&ours[..reference.len()], reference), 1.001e-12),
+        (distance(&ours, &follow::<f64>("scaffold", &json!({}))), 5e-16),
+        (distance(&in_f32[0], &in_f32[1]), 5.5e-7),
+    ] {
+        assert!(found < most, "{found:e}, expected less than {most:e}");
+    }
+}
+
+#[test]
+fn formulas_compute_what_their_methods_do_with_arrays() {
+    let golden = golden();
+    let recorded: BTreeMap<String, Vec<Vec<f64>>> =
+        serde_json::from_str(include_str!("../fixtures/own_arrays.json")).unwrap();
+    assert_eq!(recorded.len(), 3);
+    for (name, due) in recorded {
+        let path = Federation::<f64>::plain(&golden.problem, "own", &own(&name))
+            .run(&golden.problem.schedule, due.len());
+        assert!(distance(&path, &due) < 1e-12, "{name}: {:e}", distance(&path, &due));
+    }
 }
 
 #[test]
@@ -76,7 +95,7 @@ fn what_is_lost_on_the_way_is_lost_on_both_sides() {
         federation.run(&golden.problem.schedule, 40);
         federation.imbalance(4)
     };
-    assert!(imbalance("Scaffold") < 1e-12);
+    assert!(imbalance("Scaffold") < 1e-15, "{:e}", imbalance("Scaffold"));
     assert!(imbalance("ScaffoldAsWritten") > 1e-3, "`starling rule check` says what to write instead");
 }
 
@@ -88,7 +107,7 @@ fn newcomers_bring_nothing_and_the_balance_holds() {
         federation.round_of(round, &[0, 1], 2, 2);
     }
     federation.round_of(10, &[0, 2, 3], 4, 2);
-    assert!(federation.imbalance(4) < 1e-12);
+    assert!(federation.imbalance(4) < 1e-15);
 }
 
 #[test]

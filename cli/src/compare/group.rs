@@ -204,10 +204,10 @@ impl Comparison {
     }
 }
 
-/// Name that all of the runs have.
+/// Name of runs that all have one: `a = b` where a sweep has two labels for equal settings.
 fn name_of(runs: &[Run]) -> Option<String> {
-    let name = runs.first()?.name.as_ref()?;
-    runs.iter().all(|run| run.name.as_ref() == Some(name)).then(|| name.clone())
+    let names: Option<BTreeSet<&str>> = runs.iter().map(|run| run.name.as_deref()).collect();
+    Some(Vec::from_iter(names?).join(" = "))
 }
 
 /// Key paths and values.
@@ -263,7 +263,9 @@ fn labels(settings: &[BTreeMap<String, String>]) -> Vec<String> {
             };
             Some(format!("{key}={}", settings.get(*path)?))
         });
-        kind.into_iter().chain(others).collect::<Vec<_>>().join(" ")
+        let label = kind.into_iter().chain(others).collect::<Vec<_>>().join(" ");
+        // Others differ from it by keys that it leaves to their defaults.
+        if label.is_empty() { "default".to_owned() } else { label }
     };
     let brief: Vec<String> = settings.iter().map(|settings| label(settings, true)).collect();
     if brief.iter().collect::<BTreeSet<_>>().len() == brief.len() {
@@ -379,6 +381,8 @@ pub(super) mod tests {
         let label =
             |runs: Vec<Run>| Comparison::of(runs).rows.into_iter().map(|row| row.label).collect::<Vec<_>>();
         assert_eq!(label(vec![called("a", "small"), called("b", "large")]), ["small", "large"]);
+        let twice = vec![called("a", "small"), called("a", "base"), called("b", "large")];
+        assert_eq!(label(twice), ["base = small", "large"]);
         // Not where two have the same name, or one has none.
         assert_eq!(label(vec![called("a", "small"), called("b", "small")]), ["a", "b"]);
         assert_eq!(label(vec![called("a", "small"), run("b", 0.1, 1.0, 0, &[0.1])]), ["a", "b"]);
@@ -391,6 +395,9 @@ pub(super) mod tests {
         assert_eq!(label(vec![run("a", 0.1, 1.0, 0, &[0.1])]), ["a"]);
         let two = vec![run("a", 0.1, 1.0, 0, &[0.1]), run("a", 0.1, 0.5, 0, &[0.1])];
         assert_eq!(label(two), ["alpha=1", "alpha=0.5"]);
+        let mut clipped = run("a", 0.1, 1.0, 0, &[0.1]);
+        clipped.settings["local"] = json!({"clip": 10});
+        assert_eq!(label(vec![run("a", 0.1, 1.0, 0, &[0.1]), clipped]), ["default", "clip=10"]);
         let own =
             vec![run("a", 0.1, 1.0, 0, &[0.1]), run("b", 0.1, 1.0, 0, &[0.1]), run("b", 0.3, 1.0, 0, &[0.1])];
         assert_eq!(label(own), ["a prox=0.1", "b prox=0.1", "b prox=0.3"]);

@@ -94,6 +94,9 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if args.equal && args.format != Format::Text {
         return Err(Failure::usage("--equal: its table is text, expected no --format beside it"));
     }
+    if let Some(file) = &args.plot {
+        output::warn_of_ending(file, "SVG", &["pdf", "png", "jpg", "jpeg", "eps"]);
+    }
     let compared = Comparison::read(&args.folders)?;
     let question = Question {
         target: args.target,

@@ -181,9 +181,29 @@ impl Report<'_> {
         means.iter().copied().reduce(better).filter(|_| means.len() > 1).map(|(at, _)| at)
     }
 
-    /// Notes for the reader on the significance.
+    /// Notes for the reader on personal models and on the significance.
     pub(crate) fn notes(&self) -> Vec<String> {
-        let Some(Against { base, differences }) = &self.against else { return Vec::new() };
+        self.unmatched().into_iter().chain(self.few_seeds()).collect()
+    }
+
+    /// A warning where personal models were judged on all labels alike, for which they are not made.
+    fn unmatched(&self) -> Option<String> {
+        let is_unmatched = |row: &&Row| {
+            let is = |key: &str, value: &str| row.settings.get(key).is_some_and(|own| own == value);
+            let has_personal =
+                row.runs.iter().flat_map(|run| &run.lines).any(|line| line.personal_accuracy.is_some());
+            has_personal && !is("evaluation.matched", "true") && !is("data.partition.kind", "natural")
+        };
+        let row = self.rows.iter().find(is_unmatched)?;
+        Some(format!(
+            "personal models of `{}` were judged on all labels alike; `evaluation.matched = true` takes the mix \
+             of each client",
+            row.label
+        ))
+    }
+
+    fn few_seeds(&self) -> Option<String> {
+        let Against { base, differences } = self.against.as_ref()?;
         let pairs = differences.iter().flatten().map(|found| found.pairs.len()).min();
         let comparisons = differences.iter().flatten().count();
         let due = fewest(comparisons);
@@ -195,7 +215,7 @@ impl Report<'_> {
                 self.rows[*base].label
             )
         };
-        pairs.filter(|pairs| *pairs < due).map(note).into_iter().collect()
+        pairs.filter(|pairs| *pairs < due).map(note)
     }
 
     /// A line for each seed of each row, for programs: the settings that differ, and all that was measured.

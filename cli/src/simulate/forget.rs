@@ -277,7 +277,16 @@ mod tests {
             let text = format!("name='a'\nrounds=2\n[data]\nname='d'\n[local]\nsteps=5\n{rest}");
             let spec = RunSpec::from_toml(&text).unwrap();
             let (name, clients) = (String::new(), Some(3));
-            let point = Point { name, label: None, spec, clients, absent: None, weights: None, beside: None };
+            let point = Point {
+                name,
+                label: None,
+                spec,
+                clients,
+                absent: None,
+                weights: None,
+                beside: None,
+                has_narrow_sums: false,
+            };
             let refusal = checked(&Sweep { points: vec![point] }).err().map(|failure| failure.message);
             assert_eq!(refusal.is_some(), want.is_some(), "{refusal:?}");
             assert!(refusal.unwrap_or_default().contains(want.unwrap_or_default()), "{rest}");

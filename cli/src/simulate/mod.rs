@@ -142,6 +142,11 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if let Some(device) = placement.label().filter(|_| !args.json) {
         output::note(format!("clients train on {device}"));
     }
+    if sweep.points.iter().any(|point| point.has_narrow_sums) {
+        output::note(
+            "warning: sums have 64 bits here: `secure.bits` and `secure.range` hold in a real federation alone",
+        );
+    }
     if let Some(Point { spec, clients, .. }) = sweep.points.first() {
         warn_of_run(spec, clients.map(|clients| clients as u64));
     }

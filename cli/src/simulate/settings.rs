@@ -1,6 +1,7 @@
 //! Points of a sweep that differ in more than one key: `settings` under [sweep] is a list of tables, each laid over
 //! the run file, with an optional `label`.
 
+use std::collections::BTreeMap;
 use toml::{Table, Value};
 
 /// The key under [sweep].
@@ -21,10 +22,19 @@ pub(super) fn lay_over(table: &mut Table, settings: &Value, number: usize) -> Re
     Ok(label)
 }
 
-/// The label as a part of a folder's name.
-pub(super) fn folder_name(label: &str) -> String {
-    let clean = |c: char| if c.is_ascii_alphanumeric() || "._-=".contains(c) { c } else { '-' };
-    label.chars().map(clean).collect()
+/// Labels as parts of folders' names, each with the first label that got it.
+#[derive(Debug, Default)]
+pub(super) struct FolderNames(BTreeMap<String, String>);
+
+impl FolderNames {
+    /// The name of a label. Labels that differ only in what a name cannot have, such as Greek letters, are told apart by
+    /// their numbers.
+    pub(super) fn of(&mut self, label: &str, number: usize) -> String {
+        let clean = |c: char| if c.is_ascii_alphanumeric() || "._-=".contains(c) { c } else { '-' };
+        let name: String = label.chars().map(clean).collect();
+        let first = self.0.entry(name.clone()).or_insert_with(|| label.to_owned());
+        if first == label { name } else { format!("{name}-{}", number + 1) }
+    }
 }
 
 /// Tables are merged, but for those that name a kind: another kind has other keys.
@@ -51,7 +61,7 @@ mod tests {
     #[test]
     fn keys_are_laid_over_and_kinds_replaced() {
         let (label, table) = laid("{label='a b', algorithm={kind='fedsam'}, local={lr=0.2}}").unwrap();
-        assert_eq!((label.as_str(), folder_name(&label).as_str()), ("a b", "a-b"));
+        assert_eq!((label.as_str(), FolderNames::default().of(&label, 2).as_str()), ("a b", "a-b"));
         let want = "rounds=1\n[algorithm]\nkind='fedsam'\n[local]\nlr=0.2\nbatch=5";
         assert_eq!(table, want.parse().unwrap());
         assert_eq!(laid("{rounds=3}").unwrap().0, "settings=3");

@@ -1,7 +1,7 @@
 //! Turns a run file, its [simulation] and [sweep] tables and the flags into the points of a sweep. Every
 //! point is checked before the first one runs.
 
-use super::settings::{SETTINGS, folder_name, lay_over};
+use super::settings::{FolderNames, SETTINGS, lay_over};
 use crate::{exit::Failure, rule::OwnRules};
 use data::Dataset;
 use proto::spec::{PartitionSpec, RunSpec};
@@ -40,6 +40,8 @@ pub(super) struct Point {
     pub(super) weights: Option<Arc<Vec<f32>>>,
     /// Process that computes the server's step, where no formula says it.
     pub(super) beside: Option<Command>,
+    /// Whether real workers would send coarser integers than simulated ones.
+    pub(super) has_narrow_sums: bool,
 }
 
 /// Every point, in order.
@@ -279,12 +281,13 @@ struct Draft {
 
 fn vary(points: Vec<Draft>, set: &Set) -> Result<Vec<Draft>, String> {
     let mut out = Vec::with_capacity(points.len() * set.values.len());
+    let mut folders = FolderNames::default();
     for point in points {
         for (number, value) in set.values.iter().enumerate() {
             let mut point = point.clone();
             if set.path == [SETTINGS] {
                 let label = lay_over(&mut point.table, value, number)?;
-                let name = folder_name(&label);
+                let name = folders.of(&label, number);
                 point.label = (label != name).then_some(label);
                 point.names.push(name);
             } else {
@@ -335,9 +338,10 @@ fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
     let counted = clients.as_ref().map(|clients| counted(clients).map_err(at)).transpose()?;
     rules.fill_in(&mut table).map_err(|failure| at(failure.message))?;
     let text = toml::to_string(&table).map_err(|error| at(error.to_string()))?;
-    let mut spec = RunSpec::from_toml(&text).map_err(|error| at(error.to_string()))?;
+    let mut spec = RunSpec::from_toml(&text).map_err(|error| at(without_line_number(&error.to_string())))?;
     // Masks change no model, and a simulation has nobody to hide from. With compression the section stays: it makes all
     // clients of a round keep the same places.
+    let has_narrow_sums = spec.has_narrow_sums() && !spec.has_private_sum();
     if spec.compression.is_none() {
         spec.secure = None;
     }
@@ -352,7 +356,19 @@ fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
         return Err(at(HOW_MANY.to_owned()));
     }
     let beside = rules.process_of(&spec).map_err(at)?;
-    Ok(Point { name, label, spec, clients, absent: None, weights: None, beside })
+    Ok(Point { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums })
+}
+
+/// A parser's message with the line that it quotes, but not its number: that is one of a text that nobody has typed.
+fn without_line_number(message: &str) -> String {
+    let lines: Vec<&str> = message.lines().map(str::trim).collect();
+    match lines[..] {
+        [_, "|", quoted, _, ref problem @ ..] => {
+            let quoted = quoted.split_once("| ").map_or(quoted, |(_, line)| line);
+            format!("`{quoted}`: {}", problem.join(" "))
+        }
+        _ => message.to_owned(),
+    }
 }
 
 fn counted(clients: &Value) -> Result<usize, String> {
@@ -428,10 +444,19 @@ mod tests {
     }
 
     #[test]
+    fn labels_that_differ_in_greek_letters_have_folders_of_their_own() {
+        let points = read("[sweep]\nsettings = [{label='α=1'}, {label='β=1', rounds=3}]", &[], None).unwrap();
+        assert_eq!(names(&points), ["-=1", "-=1-2"]);
+        assert_eq!(points[1].label.as_deref(), Some("β=1"));
+    }
+
+    #[test]
     fn mistakes_are_named_before_anything_runs() {
         for (extra, sets, want) in [
             ("", vec!["local.lrr=1"], "did you mean `lr`"),
             ("", vec!["algorithm.kind=fedavg,scafold"], "point algorithm=scafold: algorithm.kind"),
+            ("", vec!["algorithm.prox=1"], "`[algorithm]`: missing field `kind`"),
+            ("[sweep]\nsettings = [{label='α'}, {label='β'}, {label='α'}]", vec![], "same values"),
             ("", vec!["rounds.x=1"], "`rounds` is no table"),
             ("client = 3", vec![], "unknown key `client`"),
             ("seeds = [-1]", vec![], "simulation.seeds"),
@@ -470,7 +495,7 @@ mod tests {
             ("sweep-mnist.toml", 14),
             ("personal-mnist.toml", 8),
             ("fedslr-mnist.toml", 5),
-            ("fl-simulator-mnist.toml", 24),
+            ("fl-simulator-mnist.toml", 33),
         ] {
             let text = std::fs::read_to_string(folder.join(file)).unwrap();
             let sweep = Sweep::read(&text, &[], None, None, &mut OwnRules::default())

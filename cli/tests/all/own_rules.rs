@@ -85,6 +85,44 @@ fn an_idea_goes_from_a_simulation_to_workers_that_have_allowed_it() {
 }
 
 #[test]
+fn formulas_with_state_at_both_ends_survive_four_kills() {
+    let mut fleet = Fleet::new(false);
+    let folder = fleet.folder.path().to_owned();
+    let Some(bin) = python(&folder) else { return };
+    let starling = |line: &str| starling(&folder, &bin, &line.split(' ').collect::<Vec<_>>());
+    let run = RUN.replace("rounds = 3", "rounds = 60") + "[compression]\nkind = 'int8'\n";
+    let run = run.replace("min_workers = 3", "min_workers = 3, min_updates = 3, rejoin_s = 120");
+    fs::write(folder.join("run.toml"), run).unwrap();
+    let simulated = json(&starling("simulate run.toml --clients 3 --examples 600 --out sim --json"));
+    allow_all(&folder);
+    fleet.start();
+    let made = json(&starling(&format!("run submit run.toml --json --coordinator {}", fleet.url())));
+    let run = made[0]["id"].as_str().unwrap();
+    for (round, victim) in [(2, WORKERS), (12, 0), (22, WORKERS), (32, 2)] {
+        let committed = || fleet.ask(&["run", "show", run]).ok()?[0]["committed"].as_u64();
+        until("more rounds", || committed().filter(|committed| *committed >= round));
+        if victim == WORKERS {
+            fleet.kill_coordinator();
+            fleet.start_coordinator();
+        } else {
+            fleet.kill_worker(victim);
+            fleet.start_worker(victim);
+        }
+    }
+    assert_eq!(fleet.events(run).last().unwrap()["event"], "finished");
+    assert_eq!(fleet.digests(run).last().unwrap(), simulated[0]["model_digest"].as_str().unwrap());
+}
+
+/// Lets the workers whose files are in a folder run every algorithm.
+fn allow_all(folder: &Path) {
+    for index in 0..WORKERS {
+        let file = folder.join(format!("{}.toml", worker_name(index)));
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(file, format!("{text}[rules]\nown = \"allowed\"\n")).unwrap();
+    }
+}
+
+#[test]
 fn one_program_serves_a_sweep_beside_other_algorithms() {
     let folder = tempfile::tempdir().unwrap();
     let Some(bin) = python(folder.path()) else { return };
@@ -200,11 +238,7 @@ fn a_server_step_that_no_formula_says_survives_kills_of_its_process_and_of_the_c
     fs::write(folder.join("run.toml"), run).unwrap();
     let simulated = json(&starling("simulate run.toml --clients 3 --examples 600 --out sim --json"));
 
-    for index in 0..WORKERS {
-        let file = folder.join(format!("{}.toml", worker_name(index)));
-        let text = fs::read_to_string(&file).unwrap();
-        fs::write(file, format!("{text}[rules]\nown = \"allowed\"\n")).unwrap();
-    }
+    allow_all(&folder);
     fleet.start();
     let submit = format!("run submit run.toml --json --coordinator {}", fleet.url());
     let refused = starling(&submit);

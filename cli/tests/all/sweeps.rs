@@ -56,31 +56,43 @@ fn digests(points: &[Value]) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn processes_share_a_sweep_and_one_that_dies_leaves_its_point_to_the_others() {
-    let folder = prepare(RUN);
+fn eight_processes_share_a_hundred_points_and_two_that_die_leave_theirs_to_the_others() {
+    let folder = prepare(&RUN.replace("rounds = 6", "rounds = 2").replace("[0, 1, 2, 3]", "'0..50'"));
     let path = folder.path();
-    let alone = json(&starling(path, "simulate run.toml --examples 1000 --threads 1 --out alone --json"));
-    let shared = "simulate run.toml --examples 1000 --threads 1 --checkpoint 0 --out shared --json";
+    let alone = json(&starling(path, "simulate run.toml --examples 100 --threads 1 --out alone --json"));
+    let shared = "simulate run.toml --examples 100 --threads 1 --checkpoint 0 --out shared --json";
+    // A thread each, since a process waits while its pipe is full.
+    let collect = |child: Child| std::thread::spawn(|| child.wait_with_output().expect("it ends"));
     let start = || command(path, shared).spawn().expect("the binary was built");
-    let mut doomed = start();
+    let mut doomed = [start(), start()];
     let began = Instant::now();
-    let first = path.join("shared/algorithm=fedavg,seed=0/metrics.jsonl");
+    let first = path.join("shared/algorithm=scaffold,seed=0/metrics.jsonl");
     while !first.exists() {
         assert!(began.elapsed() < Duration::from_mins(1), "it does not start");
         std::thread::sleep(Duration::from_millis(2));
     }
-    let others: Vec<Child> = (0..3).map(|_| start()).collect();
-    doomed.kill().expect("it runs");
-    let mut outputs = vec![doomed.wait_with_output().expect("it ends")];
-    outputs.extend(others.into_iter().map(|other| other.wait_with_output().expect("it ends")));
+    let mut others: Vec<_> = (0..6).map(|_| collect(start())).collect();
+    for child in &mut doomed {
+        child.kill().expect("it runs");
+        child.wait().expect("it ends");
+        others.push(collect(start()));
+    }
+    let outputs = doomed.map(collect).into_iter().chain(others);
+    let mut outputs: Vec<Output> = outputs.map(|thread| thread.join().expect("it ends")).collect();
     outputs.push(starling(path, shared));
-    let all: Vec<Value> = outputs.iter().flat_map(lines).collect();
-    assert!(outputs[1..].iter().all(|output| output.status.success()), "{outputs:?}");
+    assert!(outputs[2..].iter().all(|output| output.status.success()), "{outputs:?}");
+    // The line of a point that was done may have died with its process, or be cut off.
+    let whole = |output: &Output| -> Vec<Value> {
+        String::from_utf8_lossy(&output.stdout)
+            .lines()
+            .filter_map(|line| serde_json::from_str(line).ok())
+            .collect()
+    };
+    let all: Vec<Value> = outputs.iter().flat_map(whole).collect();
     assert_eq!(digests(&all), digests(&alone), "whoever runs a point");
-    // The line of a point that was done may have died with its process.
     let trained = all.iter().filter(|point| point["resumed"] != "finished");
     let names: Vec<String> = trained.map(|point| point["point"].to_string()).collect();
-    assert!(names.len() >= 7, "{names:?}");
+    assert!(names.len() >= 98, "{names:?}");
     assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "no point is done twice: {names:?}");
 }
 

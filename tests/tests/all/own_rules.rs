@@ -57,7 +57,7 @@ fn simulated(spec: &str) -> Vec<Digest> {
         placement: engine::cuda::Placement::default(),
         checkpoint: Duration::from_secs(5),
         memory: 1 << 30,
-        reproducible_noise: false,
+        reproducible_noise: true,
         stop: Stop::default(),
         own: None,
         answers: None,
@@ -76,6 +76,7 @@ async fn a_federation_has_the_bits_of_the_simulation() {
         spec("SparseMoves", ""),
         spec("LocalAdam", ""),
         spec("Everything", ""),
+        spec("Leash", "min_updates=2\n[combiner]\nkind='median'\n"),
     ];
     let mut federation = Federation::start().await;
     let mut runs = Vec::new();
@@ -160,6 +161,44 @@ fn a_mixed_model_is_no_mean_over_steps() {
     run.algorithm.params["program"]["folds"][0]["over"] = "steps".into();
     let error = RunSpec::from_json(&run.to_json()).unwrap_err().to_string();
     assert!(error.contains("`fedasync` mixes models"), "{error}");
+}
+
+const NOISE: &str = "population=3\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
+                     clip_norm=0.5\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.9}\n";
+
+#[test]
+fn noise_and_compression_do_to_formulas_what_they_do_to_the_same_rule_in_rust() {
+    for rest in [NOISE, "[compression]\nkind='int8'\n", "min_updates=3\n[combiner]\nkind='median'\n"] {
+        let [own, built_in] =
+            ["Momentum", "fedavgm"].map(|rule| spec(rule, rest).replace("\nsize = 2\n", "\n"));
+        assert_eq!(simulated(&own), simulated(&built_in), "{rest}");
+    }
+}
+
+#[test]
+fn formulas_go_with_every_section_that_the_same_rule_in_rust_goes_with() {
+    let combiners = [
+        "kind='mean'",
+        "kind='weighted-mean'",
+        "kind='norm-bounded'\nbound=1.0",
+        "kind='median'",
+        "kind='trimmed-mean'\ntrim=0.1",
+        "kind='krum'\nbyzantine=1",
+        "kind='multi-krum'\nbyzantine=1\nkeep=2",
+        "kind='bulyan'\nbyzantine=1",
+        "kind='geometric-median'",
+        "kind='centred-clipping'\nradius=1.0",
+    ];
+    let sections = combiners.map(|keys| format!("min_updates=7\n[combiner]\n{keys}\n"));
+    let others = [NOISE, "[async]\nkind='fedbuff'\nbuffer_size=2\n", "[secure]\n"];
+    for rest in sections.iter().map(String::as_str).chain(others) {
+        let read = |rule| {
+            let text = spec(rule, rest).replace("\nsize = 2\n", "\n");
+            RunSpec::from_toml(&text.replace("min_workers = 3", "min_workers = 7")).map(drop)
+        };
+        assert_eq!([read("Momentum"), read("fedavgm")], [Ok(()), Ok(())], "{rest}");
+        assert_eq!(read("Scaffold").is_ok(), read("scaffold").is_ok(), "{rest}");
+    }
 }
 
 #[test]
