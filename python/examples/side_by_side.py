@@ -13,19 +13,29 @@ import torch
 import starling
 
 
-def side_by_side(model, kinds, script, sites=4):
-    """Yields for each kind of model its name, what was measured after each round, and the file with its weights."""
+def read_flags(sites):
+    """The flags of an example."""
     parser = argparse.ArgumentParser(description=f"Without arguments it simulates {sites} sites.")
     parser.add_argument("--alone", action="store_true", help="also train the last kind of model at each site alone")
     parser.add_argument("--site", type=int, choices=range(sites), help="be one of the sites in a real federation")
     parser.add_argument("--coordinator", help="where that federation is")
-    flags = parser.parse_args()
-    torch.set_num_threads(1)  # These models are too small for more.
+    return parser.parse_args()
+
+
+def serve(model, flags):
+    """Works as a site of a real federation and ends the script, if the flags name a site."""
     if flags.site is not None:
         name = f"worker-{flags.site + 1}"
         model.as_client(flags.site)
         starling.work(model, name=name, coordinator=flags.coordinator, state_dir=name, until_done=True)
         raise SystemExit
+
+
+def side_by_side(model, kinds, script, sites=4):
+    """Yields for each kind of model its name, what was measured after each round, and the file with its weights."""
+    flags = read_flags(sites)
+    torch.set_num_threads(1)  # These models are too small for more.
+    serve(model, flags)
     run = Path(script).with_suffix(".toml")
     with tempfile.TemporaryDirectory() as out:
 

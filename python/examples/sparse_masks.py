@@ -17,6 +17,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import starling
+from side_by_side import read_flags, serve
 from starling.torch import Masked, Torch, load, mask_loss, save
 
 SITES = 4
@@ -45,6 +46,7 @@ def measure(model, batch):
 
 
 if __name__ == "__main__":
+    flags = read_flags(SITES)
     torch.set_num_threads(1)
     train, test = digits(is_held_out=False), digits(is_held_out=True)
     x, y = (torch.cat(part) for part in zip(*(site.tensors for site in test), strict=True))
@@ -55,11 +57,11 @@ if __name__ == "__main__":
         print(f"{name:20}loss {found['loss']:.3f}, accuracy {found['accuracy']:.1%}")
         return found
 
-    def trained(network, loss, out, **flags):
+    def trained(network, loss, out, **more):
         """Rounds of a federation of the sites; the network has its weights in the end."""
         model = Torch(network, loss, train.__getitem__, test.__getitem__, measure)
         run = Path(__file__).with_suffix(".toml")
-        rounds = starling.simulate(model, run, clients=SITES, out=out, quiet=True, **flags)
+        rounds = starling.simulate(model, run, clients=SITES, out=out, quiet=True, **more)
         load(network, f"{out}/model.safetensors")
         return rounds
 
@@ -71,6 +73,7 @@ if __name__ == "__main__":
         whole = tell("all weights", network)
         half = Masked(network)
         largest = tell("the largest 2 of 4", half)
+        serve(Torch(half, mask_loss(loss), train.__getitem__, test.__getitem__, measure), flags)
         rounds = trained(half, mask_loss(loss), f"{out}/half")
         learned = tell("the learned 2 of 4", half)
     save(half.pruned(), "sparse_masks.safetensors")  # For `torch.sparse.to_sparse_semi_structured` on a GPU.

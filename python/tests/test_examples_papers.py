@@ -13,8 +13,19 @@ from test_examples import EXAMPLES
 
 # Those that compare several models; the others are files that they share, and examples of the package itself.
 PAPERS = sorted(run.stem for run in EXAMPLES.glob("*.toml"))
-# Among the others, one tells the figures of a site that never trains, and one only simulates.
-SERVED = ["recommend", "anomaly_ahead", "forecast_auxiliary", "forecast_scan", "forecast_wavelet", "language_zeros"]
+# Those whose sites `--site` starts, the quickest first. The workers of a prompt are the program's own.
+SERVED = ["recommend", *(name for name in PAPERS if name not in ("recommend", "black_box"))]
+# Runs a script, and prints the last line of metrics of each of its simulations.
+WITH_METRICS = """
+import pathlib, runpy, sys, starling
+def simulate(*arguments, simulate=starling.simulate, **flags):
+    rounds = simulate(*arguments, **flags)
+    print(pathlib.Path(flags["out"], "metrics.jsonl").read_text().splitlines()[-1])
+    return rounds
+starling.simulate, sys.argv = simulate, sys.argv[1:]
+sys.path.insert(0, str(pathlib.Path(sys.argv[0]).parent))
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
 
 
 def example(name):
@@ -43,18 +54,16 @@ def test_an_example_says_what_it_is_and_the_manual_shows_it(name):
 
 @pytest.mark.parametrize("name", SERVED if os.getenv("STARLING_ALL_EXAMPLES") == "1" else SERVED[:1])
 def test_sites_train_in_a_federation_as_in_the_simulation(name, program, tmp_path):
-    """One script and one run file for both, and the same figures. `STARLING_ALL_EXAMPLES=1` does it for all."""
+    """One script and one run file give the model that passes the check. `STARLING_ALL_EXAMPLES=1` does it for all."""
     script = example(name)
     spec = script.with_suffix(".toml").read_text()
-    kind, sites = re.search(r'options = { kind = "(.+?)"', spec)[1], int(re.search(r"min_workers = (\d+)", spec)[1])
+    sites = int(re.search(r"min_workers = (\d+)", spec)[1])
     with Federation(tmp_path, program) as federation:
         command = [sys.executable, script, "--coordinator", federation.url, "--site"]
         workers = [federation.start(f"site-{site}", *command, site) for site in range(sites)]
         told = federation.run("starling", "run", "submit", script.with_suffix(".toml"), "--json")
         run = json.loads(told.splitlines()[0])["id"]
-        assert federation.last_metrics(run)["participants"] == sites
+        last = federation.last_metrics(run)
+        assert last["participants"] == sites
         assert [worker.wait(PATIENCE) for worker in workers] == [0] * sites
-        rounds = json.loads(federation.run("starling", "run", "show", run, "--json"))["metrics"]
-        simulated = re.search(rf"^{kind} +([\d.]+)  (\w+)$", federation.run(sys.executable, script), re.MULTILINE)
-    best, metric = simulated.groups()
-    assert best in [f"{measured['eval_metrics'][metric]:.3f}" for measured in rounds]
+        assert last["model_digest"] in federation.run(sys.executable, "-c", WITH_METRICS, script)
