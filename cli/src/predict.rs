@@ -79,7 +79,9 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         output::note(line);
     }
     let mut model = Model::new(&network, rows.inputs().info()).map_err(|error| damaged(&error))?;
-    let w = load_safetensors(&model, &bytes).map_err(|error| damaged(&error))?;
+    let hint =
+        if let Unscored::Lines(_) = rows { "; --sequence must be `data.sequence` of its run" } else { "" };
+    let w = load_safetensors(&model, &bytes).map_err(|error| damaged(&format!("{error}{hint}")))?;
     if let Some(answers) = args.asked.answers(&network, None, rows.inputs().len())? {
         model = model.answered_by(answers);
     }

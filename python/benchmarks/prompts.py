@@ -45,6 +45,7 @@ class Setting(NamedTuple):
     draws: int
     rounds: int
     division: str = "digits"
+    asks_the_worst: bool = False
 
     def __str__(self) -> str:
         queries = self.rounds * self.clients * self.draws * 400
@@ -52,7 +53,7 @@ class Setting(NamedTuple):
             f"{self.division}; {self.steps} {self.lr}; {self.clients} clients; {self.draws} draws; {queries} queries"
         )
         keys = [
-            f'label = "{label}"',
+            f'label = "{label}{"; the worst" if self.asks_the_worst else ""}"',
             f"rounds = {self.rounds}",
             f"cohort.size = {self.clients}",
             f'data.partition.path = "{self.division}.json"',
@@ -63,6 +64,8 @@ class Setting(NamedTuple):
             keys.append('local.schedule.kind = "inverse-root"')
         if self.steps == "SPSA-GC":
             keys.append('local.optimizer = { kind = "sgd", momentum = 0.9, nesterov = true }')
+        if self.asks_the_worst:
+            keys.append('cohort.sampler = { kind = "power-of-choice", candidates = 10 }')
         return "[[sweep.settings]]\n" + "\n".join(keys) + "\n"
 
 
@@ -73,6 +76,7 @@ SETTINGS = [
     Setting("SPSA-GC", 0.0048, 1, 5, 20, "alike"),
     Setting("SPSA-GC", 0.0048, 10, 5, 20),
     Setting("SPSA-GC", 0.0048, 1, 5, 20),
+    Setting("SPSA-GC", 0.0048, 1, 5, 20, asks_the_worst=True),
     Setting("SPSA-GC", 0.0048, 1, 5, 200),
     Setting("constant", 0.03, 10, 5, 20),
     Setting("constant", 0.03, 3, 1, 33),
@@ -80,6 +84,7 @@ SETTINGS = [
     Setting("constant", 0.03, 1, 1, 100),
     Setting("falling", 0.03, 3, 1, 33),
     Setting("falling", 0.03, 1, 5, 20),
+    Setting("falling", 0.03, 1, 5, 20, asks_the_worst=True),
     Setting("falling", 0.03, 1, 1, 100),
     Setting("falling", 0.1, 10, 5, 20),
     Setting("falling", 0.1, 3, 1, 33),

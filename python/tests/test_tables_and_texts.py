@@ -1,0 +1,94 @@
+"""Built-in models on files as people have them: three sites' tables in a real federation, and a text."""
+
+import csv
+import io
+import random
+
+import pytest
+from sklearn.datasets import load_breast_cancer
+
+from federation import Federation, Processes
+
+RUN = "name = 'cancer'\nrounds = 30\nmodel = { kind = 'linear' }\nlocal = { lr = 0.1, batch = 20 }\n"
+FEDERATED = """
+data = { name = 'cancer' }
+cohort = { min_workers = 3 }
+evaluation = { federated = true, details = true, every = 10 }
+"""
+
+
+def write_tables(folder):
+    """Excel with decimal commas, `to_csv()`, R with another order of columns and no malignant case; all; new rows."""
+    cancer = load_breast_cancer()
+    names = [*cancer.feature_names, "diagnosis"]
+    rows = [[*map(str, x), cancer.target_names[y]] for x, y in zip(cancer.data, cancer.target, strict=True)]
+    random.Random(0).shuffle(rows)
+    new, rows = rows[:150], rows[150:]
+    third = [row for row in rows if row[-1] == "benign"][:80]
+    others = [row for row in rows if row not in third]
+    numbered = [[str(at), *row] for at, row in enumerate(others[1::2])]
+    reversed_names = ['""', *(f'"{name.replace(" ", ".")}"' for name in names[::-1])]
+    files = {
+        "site-0": [";".join(row).replace(".", ",") + "\r" for row in [names, *others[::2]]],
+        "site-1": [",".join(row) for row in [["", *names], *numbered]],
+        "site-2": [",".join(reversed_names), *(f'"{at + 1}",{",".join(row[::-1])}' for at, row in enumerate(third))],
+        "pool": [",".join(row) for row in [names, *rows]],
+        "new": [",".join(row) for row in [names, *new]],
+    }
+    for name, lines in files.items():
+        (folder / f"{name}.csv").write_text("\n".join(lines) + "\n")
+
+
+@pytest.fixture
+def trained(program, tmp_path):
+    """A federation of three sites, of which the second lets its scores be shown, and its finished run."""
+    write_tables(tmp_path)
+    with Federation(tmp_path, program) as federation:
+        for site in range(3):
+            name = f"site-{site}"
+            keys = f"name = '{name}'\nstate_dir = '{name}'\ntells_scores = {str(site == 1).lower()}\n"
+            data = f"[data.cancer]\nkind = 'table'\npath = '{name}.csv'\n"
+            (tmp_path / f"{name}.toml").write_text(f"coordinator = '{federation.url}'\n{keys}{data}")
+            federation.start(name, "starling", "worker", "--config", f"{name}.toml")
+        yield federation, federation.train(RUN + FEDERATED)[0]
+
+
+def predicted(processes, model, data, *flags):
+    return list(csv.DictReader(io.StringIO(processes.run("starling", "predict", model, "--data", data, *flags))))
+
+
+def test_three_dialects_of_the_breast_cancer_data_train_as_well_as_their_pool(trained):
+    federation, run = trained
+    federation.run("starling", "run", "export", run, "--to", "model.safetensors")
+    (federation.folder / "pool.toml").write_text(RUN + "data = { name = 'cancer', partition = { kind = 'iid' } }\n")
+    federation.run("starling", "simulate", "pool.toml", "--clients", 1, "--data", "pool.csv", "--out", "pooled")
+
+    def accuracy(model):
+        rows = predicted(federation, model, "new.csv")
+        return sum(row["prediction"] == row["diagnosis"] for row in rows) / len(rows)
+
+    assert accuracy("model.safetensors") >= max(accuracy("pooled/model.safetensors") - 0.01, 0.95)
+
+
+def test_rates_of_classes_are_shown_of_all_sites_and_of_those_that_allow_it(trained):
+    federation, run = trained
+    shown = federation.run("starling", "run", "show", run)
+    rows = [line.split()[:2] for line in shown[shown.index("sensitivity") :].splitlines()[1:]]
+    assert rows == [[who, name] for who in ("(all)", "site-1") for name in ("benign", "malignant")]
+
+
+@pytest.mark.parametrize("word", ["garden", "огороды"])
+def test_a_model_of_text_goes_on_with_each_line(word, program, tmp_path):
+    (tmp_path / "text.txt").write_text(f"{word} " * 1000)
+    (tmp_path / "new.txt").write_text(f"{word[:3]}\n\n{word} {word} {word[:5]}\n")
+    (tmp_path / "run.toml").write_text("""
+        name = 'text'
+        rounds = 2
+        model = { kind = 'char-lstm', hidden = 16, layers = 1 }
+        data = { name = 'text', sequence = 12, partition = { kind = 'iid' } }
+        local = { steps = 100, batch = 10, lr = 0.02, optimizer = { kind = 'adam' } }
+    """)
+    with Processes(tmp_path, program) as processes:
+        processes.run("starling", "simulate", "run.toml", "--clients", 1, "--data", "text.txt", "--out", "out")
+        rows = predicted(processes, "out/model.safetensors", "new.txt", "--sequence", 12)
+    assert [row["prediction"] for row in rows] == [word[3], word[5]]
