@@ -91,6 +91,10 @@ pub(super) fn csv(lines: &[Vec<String>]) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&bytes).trim_end().to_owned())
 }
 
+/// Small Greek letters in the order of Unicode, which pdfLaTeX knows by these names alone.
+const GREEK: &str = "\\alpha \\beta \\gamma \\delta \\varepsilon \\zeta \\eta \\theta \\iota \\kappa \\lambda \\mu \\nu \\xi o \
+                     \\pi \\rho \\varsigma \\sigma \\tau \\upsilon \\varphi \\chi \\psi \\omega";
+
 /// Text of a LaTeX document.
 fn latex(text: &str) -> String {
     let one = |c: char| match c {
@@ -99,6 +103,10 @@ fn latex(text: &str) -> String {
         '^' => "\\textasciicircum{}".to_owned(),
         '{' | '}' | '$' | '&' | '#' | '_' | '%' => format!("\\{c}"),
         '<' | '>' | '|' => format!("${c}$"),
+        // At the beginning of a row they would belong to the end of the last one.
+        '[' | '*' => format!("{{{c}}}"),
+        'α'..='ω' => format!("${}$", GREEK.split(' ').nth(c as usize - 'α' as usize).unwrap_or_default()),
+        'Δ' => "$\\Delta$".to_owned(),
         '±' => "$\\pm$".to_owned(),
         '²' => "$^2$".to_owned(),
         '–' => "--".to_owned(),
@@ -161,5 +169,10 @@ lr\_decay=0.9 & $\mathbf{71.61} \pm 4.09$ & $-0.1000$ \\
         let line = |cells: [&str; 3]| cells.map(str::to_owned).to_vec();
         let text = csv(&[line(["label", "seed", "mae"]), line(["=cmd|' /C calc'!A0", "3", "-0.5"])]).unwrap();
         assert_eq!(text, "label,seed,mae\n'=cmd|' /C calc'!A0,3,-0.5");
+    }
+
+    #[test]
+    fn greek_letters_and_brackets_are_what_pdflatex_takes() {
+        assert_eq!(latex("[α=1, πω]"), "{[}$\\alpha$=1, $\\pi$$\\omega$]");
     }
 }
