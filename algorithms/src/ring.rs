@@ -345,8 +345,8 @@ impl Ring {
     }
 }
 
-/// The mean of each fold from the words of a sum. Means of 32 bits take the memory of their words: for a large model
-/// fresh pages would cost as much as all its masks.
+/// The mean of each fold from the words of a sum. Means of 32 bits take the memory of their words, which saves a large
+/// model the faults of fresh pages.
 fn means<W>(
     folds: &[Fold],
     shapes: &[(&'static str, usize)],

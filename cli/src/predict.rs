@@ -41,8 +41,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Characters that a model of text sees: `data.sequence` of its run
-    #[arg(long, value_name = "N", default_value_t = DataSpec::default().sequence)]
-    sequence: usize,
+    #[arg(long, value_name = "N", default_value_t = DataSpec::default().sequence as u16,
+          value_parser = clap::value_parser!(u16).range(1..))]
+    sequence: u16,
     #[command(flatten)]
     reading: Reading,
     #[command(flatten)]
@@ -73,7 +74,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     };
     let schema = schema_of(path, &bytes)?.unwrap_or_else(|| TextSchema::plain().into());
     let network: ModelSpec = serde_json::from_str(network).map_err(|error| damaged(&error))?;
-    let rows = Unscored::read(&args.data, &args.reading.keys()?, &schema, args.sequence)
+    let rows = Unscored::read(&args.data, &args.reading.keys()?, &schema, args.sequence.into())
         .map_err(|error| Failure::new(Code::Data, error))?;
     if let Some(line) = rows.inputs().line() {
         output::note(line);

@@ -58,7 +58,7 @@ pub struct Config {
     /// at least 5 rows. Without that, such a run needs its schema in the run file.
     #[serde(default = "yes")]
     pub describes_data: bool,
-    /// Whether a run's metrics show the scores on its held-out data under its name, beside those of all workers together.
+    /// Lets a run's metrics show the scores on its held-out data under its name, beside those of all workers together.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tells_scores: bool,
     /// Address at which the worker tells its own health (`grpc.health.v1`, in clear and to everybody who asks);

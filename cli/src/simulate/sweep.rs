@@ -40,7 +40,7 @@ pub(super) struct Point {
     pub(super) weights: Option<Arc<Vec<f32>>>,
     /// Process that computes the server's step, where no formula says it.
     pub(super) beside: Option<Command>,
-    /// Whether real workers would send coarser integers than simulated ones.
+    /// Marks a run whose real workers would send coarser integers than simulated ones.
     pub(super) has_narrow_sums: bool,
 }
 

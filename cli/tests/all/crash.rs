@@ -47,15 +47,7 @@ fn disturbed(seed: u64) -> (u64, Vec<String>) {
         // Each of the four is drawn before one is drawn again.
         let victim = (usize::try_from(kills + seed).unwrap() * 3) % (WORKERS + 1);
         let pause = Duration::from_millis(random.below(600));
-        if victim == WORKERS {
-            fleet.kill_coordinator();
-            std::thread::sleep(pause);
-            fleet.start_coordinator();
-        } else {
-            fleet.kill_worker(victim);
-            std::thread::sleep(pause);
-            fleet.start_worker(victim);
-        }
+        fleet.kill_and_start(victim, pause);
         kills += 1;
     };
     assert!(ended.success(), "seed {seed}: the run ended with {ended}");

@@ -180,6 +180,19 @@ impl Fleet {
         kill(&mut self.workers[index]);
     }
 
+    /// Kills a worker, or with the number `WORKERS` the coordinator, and starts it after a pause.
+    pub(crate) fn kill_and_start(&mut self, victim: usize, pause: Duration) {
+        if victim == WORKERS {
+            self.kill_coordinator();
+            std::thread::sleep(pause);
+            self.start_coordinator();
+        } else {
+            self.kill_worker(victim);
+            std::thread::sleep(pause);
+            self.start_worker(victim);
+        }
+    }
+
     fn command(&self, args: &[&str]) -> Command {
         let mut command = starling();
         command.args(args).args(["--json", "--coordinator", &self.url()]);

@@ -71,13 +71,7 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
         }
         // Another instant of the phase in each run of the test.
         std::thread::sleep(Duration::from_millis(now_ms() % 10));
-        if victim == WORKERS {
-            fleet.kill_coordinator();
-            fleet.start_coordinator();
-        } else {
-            fleet.kill_worker(victim);
-            fleet.start_worker(victim);
-        }
+        fleet.kill_and_start(victim, Duration::ZERO);
     }
     assert!(watching.wait().unwrap().success());
     assert_eq!(fleet.results(&secure), fleet.results(&plain));

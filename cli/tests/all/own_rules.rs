@@ -8,6 +8,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Output},
+    time::Duration,
 };
 
 const RUN: &str = "
@@ -85,32 +86,35 @@ fn an_idea_goes_from_a_simulation_to_workers_that_have_allowed_it() {
 }
 
 #[test]
-fn formulas_with_state_at_both_ends_survive_four_kills() {
+fn every_rule_of_the_examples_survives_four_kills_with_compression() {
     let mut fleet = Fleet::new(false);
     let folder = fleet.folder.path().to_owned();
     let Some(bin) = python(&folder) else { return };
     let starling = |line: &str| starling(&folder, &bin, &line.split(' ').collect::<Vec<_>>());
-    let run = RUN.replace("rounds = 3", "rounds = 60") + "[compression]\nkind = 'int8'\n";
-    let run = run.replace("min_workers = 3", "min_workers = 3, min_updates = 3, rejoin_s = 120");
-    fs::write(folder.join("run.toml"), run).unwrap();
-    let simulated = json(&starling("simulate run.toml --clients 3 --examples 600 --out sim --json"));
+    let text = RUN.replace("rounds = 3", "rounds = 20") + "[compression]\nkind = 'int8'\n";
+    let text = text.replace("min_workers = 3", "min_workers = 3, min_updates = 3, rejoin_s = 120");
+    let rules = ["Momentum", "Scaffold", "Leash", "SparseMoves", "LocalAdam"];
+    let simulated = rules.map(|rule| {
+        fs::write(folder.join(format!("{rule}.toml")), text.replace("Leash", rule)).unwrap();
+        json(&starling(&format!("simulate {rule}.toml --clients 3 --examples 600 --out {rule} --json")))
+    });
     allow_all(&folder);
-    fleet.start();
-    let made = json(&starling(&format!("run submit run.toml --json --coordinator {}", fleet.url())));
-    let run = made[0]["id"].as_str().unwrap();
-    for (round, victim) in [(2, WORKERS), (12, 0), (22, WORKERS), (32, 2)] {
-        let committed = || fleet.ask(&["run", "show", run]).ok()?[0]["committed"].as_u64();
+    // The workers come last, so that all runs are under way at each kill.
+    fleet.start_coordinator();
+    let runs = rules.map(|rule| {
+        let made = json(&starling(&format!("run submit {rule}.toml --json --coordinator {}", fleet.url())));
+        made[0]["id"].as_str().unwrap().to_owned()
+    });
+    (0..WORKERS).for_each(|index| fleet.start_worker(index));
+    for (round, victim) in [(1, WORKERS), (4, 0), (7, WORKERS), (10, 2)] {
+        let committed = || fleet.ask(&["run", "show", &runs[0]]).ok()?[0]["committed"].as_u64();
         until("more rounds", || committed().filter(|committed| *committed >= round));
-        if victim == WORKERS {
-            fleet.kill_coordinator();
-            fleet.start_coordinator();
-        } else {
-            fleet.kill_worker(victim);
-            fleet.start_worker(victim);
-        }
+        fleet.kill_and_start(victim, Duration::ZERO);
     }
-    assert_eq!(fleet.events(run).last().unwrap()["event"], "finished");
-    assert_eq!(fleet.digests(run).last().unwrap(), simulated[0]["model_digest"].as_str().unwrap());
+    for (run, simulated) in runs.iter().zip(simulated) {
+        assert_eq!(fleet.events(run).last().unwrap()["event"], "finished");
+        assert_eq!(fleet.digests(run).last().unwrap(), simulated[0]["model_digest"].as_str().unwrap());
+    }
 }
 
 /// Lets the workers whose files are in a folder run every algorithm.

@@ -44,7 +44,7 @@ pub struct Evaluated {
     pub personal: Option<Federated>,
     /// Details for which the run asks beyond that.
     pub details: Option<Box<Details>>,
-    /// Whether the worker's owner lets the scores be shown under its name.
+    /// Consent of the worker's owner to showing the scores under its name.
     pub by_name: bool,
 }
 

@@ -32,7 +32,7 @@ pub(super) struct Layout {
     /// Folder in which they were looked for, for messages.
     pub(super) root: PathBuf,
     pub(super) folders: Vec<ClientFolder>,
-    /// Whether they hold none of the other split.
+    /// Marks folders that hold no image of the other split.
     pub(super) is_divided: bool,
     /// Remarks for their owner.
     pub(super) notes: Vec<String>,

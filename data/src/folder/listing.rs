@@ -35,7 +35,7 @@ pub(crate) fn folders(root: &Path) -> Result<Vec<String>, DataError> {
     Ok(names)
 }
 
-/// Whether an entry is of a kind. The listing says it of most, and of links the file behind them.
+/// Tells whether an entry is of a kind. The listing says it of most, and of links the file behind them.
 fn is_kind(entry: &DirEntry, of_path: fn(&Path) -> bool, of_type: fn(&FileType) -> bool) -> bool {
     match entry.file_type() {
         Ok(kind) if !kind.is_symlink() => of_type(&kind),
@@ -55,7 +55,7 @@ fn is_image(entry: &DirEntry) -> bool {
     ending(entry, &ENDINGS).is_some()
 }
 
-/// Whether there is an image in a folder itself.
+/// Tells whether there is an image in a folder itself.
 pub(super) fn has_image(folder: &Path) -> Result<bool, DataError> {
     let mut listing = std::fs::read_dir(folder).map_err(DataError::read(folder))?;
     Ok(listing.any(|entry| entry.is_ok_and(|entry| is_image(&entry))))

@@ -57,7 +57,8 @@ fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
 
 /// Beginnings of the names of files with images of these splits, such as `emnist-digits-`: of a file, or in a folder.
 fn sets(path: &Path, splits: &[&str]) -> BTreeSet<String> {
-    let files = if path.is_file() { vec![path.to_owned()] } else { folder::entries(path).unwrap_or_default() };
+    let files =
+        if path.is_file() { vec![path.to_owned()] } else { folder::entries(path).unwrap_or_default() };
     let set = |file: &PathBuf| {
         let name = file.file_name()?.to_str().filter(|name| !name.starts_with('.') && file.is_file())?;
         endings(splits, "images", 3).iter().find_map(|ending| name.strip_suffix(ending)).map(str::to_owned)
@@ -84,7 +85,8 @@ impl Idx {
             Split::Test if set.is_empty() => &["t10k"],
             Split::Test => &["test", "t10k"],
         };
-        let names: Vec<String> = endings(splits, what, rank).iter().map(|ending| format!("{set}{ending}")).collect();
+        let names: Vec<String> =
+            endings(splits, what, rank).iter().map(|ending| format!("{set}{ending}")).collect();
         first_existing(self.path.parent().filter(|_| self.path.is_file()).unwrap_or(&self.path), &names)
     }
 }
@@ -138,7 +140,8 @@ impl Reader for Idx {
 
 /// Endings of the names under which distributors ship the same file.
 fn endings(splits: &[&str], what: &str, rank: u8) -> Vec<String> {
-    let forms = splits.iter().flat_map(|split| ["-", "."].map(|mark| format!("{split}-{what}{mark}idx{rank}-ubyte")));
+    let forms =
+        splits.iter().flat_map(|split| ["-", "."].map(|mark| format!("{split}-{what}{mark}idx{rank}-ubyte")));
     forms.flat_map(|form| [form.clone(), format!("{form}.gz")]).collect()
 }
 
@@ -160,7 +163,8 @@ fn read(path: &Path, rank: u8) -> Result<Array, DataError> {
 
 fn parse(reader: &mut dyn Read, path: &Path, rank: u8) -> Result<Array, DataError> {
     let dims = header(reader, path, rank)?;
-    let declared = dims.iter().try_fold(1u64, |n, &d| n.checked_mul(d as u64)).filter(|&n| n <= limit::PIXELS);
+    let declared =
+        dims.iter().try_fold(1u64, |n, &d| n.checked_mul(d as u64)).filter(|&n| n <= limit::PIXELS);
     let Some(declared) = declared else {
         let problem = format!("header declares {dims:?} values");
         return Err(DataError::malformed(path, problem, format!("at most {} bytes", limit::PIXELS)));

@@ -56,7 +56,11 @@ fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
     let source = Parquet { path: path.to_owned(), ..Parquet::default() };
     let first = source.files(Split::Train).ok()?.into_iter().next()?;
     let has_text = entries.iter().any(|entry| entry.extension().is_some_and(|ending| ending == "txt"));
-    let has_others = || has_text || !table::files(path).unwrap_or_default().is_empty() || folder::is_set(path).unwrap_or(false);
+    let has_others = || {
+        has_text
+            || !table::files(path).unwrap_or_default().is_empty()
+            || folder::is_set(path).unwrap_or(false)
+    };
     if first.parent() != Some(path) && has_others() {
         return None;
     }
@@ -120,7 +124,8 @@ impl Parquet {
         if let Some(files) = found(&self.path) {
             return Ok(files);
         }
-        let mut below = folder::folders(&self.path)?.into_iter().filter_map(|name| found(&self.path.join(name)));
+        let mut below =
+            folder::folders(&self.path)?.into_iter().filter_map(|name| found(&self.path.join(name)));
         match (below.next(), below.next()) {
             (Some(files), None) => Ok(files),
             _ => Err(DataError::missing(&self.path, format!("{}-*.parquet", names[0]))),
@@ -235,9 +240,13 @@ impl<'a> Shards<'a> {
         Ok(labels)
     }
 
+    fn known_frame(&self) -> Option<Frame> {
+        self.form.schema.map(Frame::of_schema).or(self.frame.get().copied())
+    }
+
     /// The form of the run, or of these training images.
     fn frame_by(&self, rows: &Rows) -> Result<Frame, DataError> {
-        if let Some(known) = self.form.schema.map(Frame::of_schema).or(self.frame.get().copied()) {
+        if let Some(known) = self.known_frame() {
             return Ok(known);
         }
         let frame = Frame::of(rows, self.form.size, self.form.fit, None)?;
@@ -265,7 +274,7 @@ impl NamedImages for Shards<'_> {
     }
 
     fn frame(&self) -> Result<Frame, DataError> {
-        if let Some(known) = self.form.schema.map(Frame::of_schema).or(self.frame.get().copied()) {
+        if let Some(known) = self.known_frame() {
             return Ok(known);
         }
         match self.rows(Split::Train) {

@@ -1,6 +1,6 @@
 //! Dates as numbers, for a column that its owner wants as an input: days since 1970. The time of day does not count.
 //!
-//! Whether 03/04/2024 is in March or April follows from all cells of its column, or from the key `dates`.
+//! The month of 03/04/2024 follows from all cells of its column, or from the key `dates`.
 
 use super::{Refusal, Sheet, TableKeys, cell, columns::Meaning, packed::word_of};
 use serde::{Deserialize, Serialize};

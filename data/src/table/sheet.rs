@@ -22,7 +22,7 @@ pub struct Sheet {
     pub(super) layout: Layout,
     pub(super) rows: Rows,
     pub(super) decimal: char,
-    /// Whether it was the sheet of a workbook or a Parquet file, whose cells have types.
+    /// Marks the sheet of a workbook or a Parquet file, whose cells have types.
     pub(super) is_book: bool,
     /// Whether the file began with a byte order mark, by which spreadsheets know the encoding.
     pub(super) marked: bool,

@@ -176,6 +176,22 @@ fn noise_and_compression_do_to_formulas_what_they_do_to_the_same_rule_in_rust() 
 }
 
 #[test]
+fn every_rule_runs_with_noise_and_with_the_median_or_is_refused() {
+    for rest in [NOISE, "min_updates=3\n[combiner]\nkind='median'\n"] {
+        let plain = simulated(&spec("fedavg", rest).replace("\nsize = 2\n", "\n"));
+        for rule in ["Momentum", "Scaffold", "Leash", "SparseMoves", "LocalAdam"] {
+            let text = spec(rule, rest).replace("\nsize = 2\n", "\n");
+            let is_refused = rule == "Scaffold" || (rule, rest) == ("Leash", NOISE);
+            assert_eq!(RunSpec::from_toml(&text).is_err(), is_refused, "{rule}, {rest}");
+            if !is_refused {
+                let digests = simulated(&text);
+                assert!(digests == simulated(&text) && digests != plain, "{rule}, {rest}");
+            }
+        }
+    }
+}
+
+#[test]
 fn formulas_go_with_every_section_that_the_same_rule_in_rust_goes_with() {
     let combiners = [
         "kind='mean'",

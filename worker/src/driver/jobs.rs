@@ -73,7 +73,7 @@ pub(super) struct Jobs {
     /// Demands of the worker's owner on secure aggregation.
     secure: Option<Secure>,
     masking: Option<Masking>,
-    /// Whether the owner lets scores be shown under the worker's name.
+    /// Consent of the owner to showing scores under the worker's name.
     tells_scores: bool,
     /// Threads that may compute.
     threads: usize,
