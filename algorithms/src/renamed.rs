@@ -80,3 +80,7 @@ impl Growth {
         self.validate(first).map_err(|error| error.to_string())
     }
 }
+
+/// Earlier name of [`crate::evaluation::ConfidenceBin`].
+#[deprecated(note = "use `ConfidenceBin`")]
+pub type Part = crate::evaluation::ConfidenceBin;

@@ -34,16 +34,15 @@ pub(crate) struct Args {
     /// The same as MODEL
     #[arg(long, value_name = "FILE")]
     model: Option<PathBuf>,
-    /// The table, the folder of images, the image or the text to score
+    /// The table, the images (a folder, a file or Parquet) or the text to score
     #[arg(long, value_name = "FILE")]
     data: PathBuf,
     /// Where the scored table is written [default: printed]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Characters that a model of text sees: `data.sequence` of its run
-    #[arg(long, value_name = "N", default_value_t = DataSpec::default().sequence as u16,
-          value_parser = clap::value_parser!(u16).range(1..))]
-    sequence: u16,
+    /// Characters that a model of text sees [default: `data.sequence` of its run, as its file has it; else 80]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    sequence: Option<u16>,
     #[command(flatten)]
     reading: Reading,
     #[command(flatten)]
@@ -74,7 +73,10 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     };
     let schema = schema_of(path, &bytes)?.unwrap_or_else(|| TextSchema::plain().into());
     let network: ModelSpec = serde_json::from_str(network).map_err(|error| damaged(&error))?;
-    let rows = Unscored::read(&args.data, &args.reading.keys()?, &schema, args.sequence.into())
+    let noted =
+        notes.get("sequence").map(|text| text.parse::<u16>()).transpose().map_err(|error| damaged(&error))?;
+    let sequence = args.sequence.or(noted).map_or(DataSpec::default().sequence, usize::from);
+    let rows = Unscored::read(&args.data, &args.reading.keys()?, &schema, sequence)
         .map_err(|error| Failure::new(Code::Data, error))?;
     if let Some(line) = rows.inputs().line() {
         output::note(line);

@@ -3,7 +3,7 @@
 use crate::{
     Clock,
     fleet::Fleet,
-    health::{Health, Part},
+    health::{Component, Health},
     store::{Store, set_last_seen},
 };
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
@@ -25,14 +25,14 @@ pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
 pub(crate) async fn wait_for_room(store: Arc<Store>, health: Health, stop: CancellationToken) {
     let folder = store.folder().to_owned();
     let before = free_bytes(&folder);
-    while !health.is_working(Part::Store) {
+    while !health.is_working(Component::Store) {
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             () = tokio::time::sleep(PAUSE) => {}
         }
         if free_bytes(&folder) > before {
-            health.works(Part::Store);
+            health.works(Component::Store);
         }
     }
 }

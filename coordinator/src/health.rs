@@ -15,7 +15,7 @@ pub(crate) const SERVICES: [&str; 4] =
 
 /// Parts of the coordinator that can fail while the process lives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
+pub(crate) enum Component {
     /// The disk.
     Store,
     /// The coordinator's certificate, or its authority's.
@@ -24,7 +24,7 @@ pub(crate) enum Part {
     Upstream,
 }
 
-impl Part {
+impl Component {
     fn label(self) -> &'static str {
         match self {
             Self::Store => "the store",
@@ -38,7 +38,7 @@ impl Part {
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
     serving: watch::Sender<bool>,
-    trouble: Arc<Mutex<BTreeMap<Part, String>>>,
+    trouble: Arc<Mutex<BTreeMap<Component, String>>>,
     store_errors: Arc<AtomicU64>,
 }
 
@@ -48,8 +48,8 @@ impl Health {
     }
 
     /// A part failed.
-    pub(crate) fn failed(&self, part: Part, error: &str) {
-        if part == Part::Store {
+    pub(crate) fn failed(&self, part: Component, error: &str) {
+        if part == Component::Store {
             self.store_errors.fetch_add(1, Ordering::Relaxed);
         }
         let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
@@ -60,13 +60,13 @@ impl Health {
     }
 
     /// A part has yet to begin its work.
-    pub(crate) fn waits_for(&self, part: Part, why: &str) {
+    pub(crate) fn waits_for(&self, part: Component, why: &str) {
         self.trouble.lock().unwrap_or_else(PoisonError::into_inner).insert(part, why.to_owned());
         self.serving.send_replace(false);
     }
 
     /// A part works (again).
-    pub(crate) fn works(&self, part: Part) {
+    pub(crate) fn works(&self, part: Component) {
         let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
         if trouble.remove(&part).is_none() {
             return;
@@ -78,7 +78,7 @@ impl Health {
     }
 
     /// Tells whether a part works.
-    pub(crate) fn is_working(&self, part: Part) -> bool {
+    pub(crate) fn is_working(&self, part: Component) -> bool {
         !self.trouble.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&part)
     }
 
@@ -107,9 +107,9 @@ mod tests {
     #[test]
     fn it_serves_once_all_that_it_waits_for_works() {
         let health = Health::new();
-        health.waits_for(Part::Upstream, "not joined");
+        health.waits_for(Component::Upstream, "not joined");
         assert_eq!(health.told(), (false, vec!["the way to the coordinator failed: not joined".to_owned()]));
-        health.works(Part::Upstream);
+        health.works(Component::Upstream);
         assert!(*health.watch().borrow());
     }
 
@@ -118,15 +118,15 @@ mod tests {
         let health = Health::new();
         let watch = health.watch();
         assert_eq!(health.store_errors(), 0);
-        health.failed(Part::Store, "full");
-        health.failed(Part::Certificate, "expired");
+        health.failed(Component::Store, "full");
+        health.failed(Component::Certificate, "expired");
         assert_eq!(health.store_errors(), 1);
         assert!(!*watch.borrow());
-        health.works(Part::Store);
+        health.works(Component::Store);
         assert!(!*watch.borrow(), "the certificate has still expired");
-        health.works(Part::Certificate);
+        health.works(Component::Certificate);
         assert!(*watch.borrow());
-        health.works(Part::Certificate);
+        health.works(Component::Certificate);
         assert!(*watch.borrow());
     }
 }

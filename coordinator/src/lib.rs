@@ -39,8 +39,8 @@ pub use identity::Listen;
 pub use relay::Upstream;
 pub use run::{
     aggregate::{fold, fold_vector},
+    asynchronous::asynchrony,
     combine::{centre_name, keep_centres},
-    flow::asynchrony,
     masked::{MaskedUploads, Misfit, unmask},
 };
 pub use serve::{ServeError, serve, serve_relay, serve_with_page};

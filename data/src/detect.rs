@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::formats::FORMATS;
-use super::table::{self, TableKeys, TableSource};
-use super::{DataError, FolderKey, Source, TextKey, csv, folder, leaf, text};
+use super::table::{self, SplitTables, TableKeys, TableSource};
+use super::{DataError, FolderKey, Source, Split, TextKey, csv, folder, leaf, text};
 
 /// Layouts that are looked for beside those of [`FORMATS`].
 const OTHERS: &str = "exactly one .txt file, tables (.csv, .tsv, .xlsx, .parquet and others), folders of .png or .jpg images \
@@ -101,18 +101,20 @@ fn table_source(path: &Path) -> (String, Source) {
     (stem(Path::new(&stem(path))), Source::Table(source))
 }
 
-/// Several tables, or folders of them: `train` and `test`, or one for each client.
+/// Several tables, or folders of them: those of splits, or one for each client.
 fn tables_source(path: &Path, parts: &[PathBuf]) -> Source {
-    let called = |names: &[&str]| {
-        let is_it = |part: &&PathBuf| names.contains(&table::split_name(part).as_str());
-        parts.iter().find(is_it).cloned()
+    let splits = SplitTables::of(parts);
+    let find = |split| splits.as_ref()?.find(split).map(|(_, parts)| parts);
+    let (train, test) = match (find(Split::Train), find(Split::Test)) {
+        (Some([train]), Some([test])) if parts.len() == 2 => (train.as_path(), test.as_path()),
+        (Some(_), Some(_)) => (path, path),
+        _ => return table_source(path).1,
     };
-    match (called(&["train"]), called(&folder::HELD_OUT)) {
-        (Some(train), Some(test)) if parts.len() == 2 => {
-            Source::Table(TableSource { path: train, test: Some(test), keys: TableKeys::default() })
-        }
-        _ => table_source(path).1,
-    }
+    Source::Table(TableSource {
+        path: train.to_owned(),
+        test: Some(test.to_owned()),
+        keys: TableKeys::default(),
+    })
 }
 
 /// A table of numbers as models without a schema were trained on: columns in their order, the label by its name.

@@ -122,9 +122,11 @@ pub enum TextKey {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FolderKey {
-    /// `A` is a natural client, and `B` a class.
+    /// `A` is a natural client, and `B` a class, if some clients have a class in common.
     #[default]
     Folder,
+    /// `A` is a natural client, and `B` a class, in any case.
+    Client,
     /// `A` is a class, whose images lie in further folders.
     None,
 }
@@ -165,7 +167,7 @@ pub struct Both {
 }
 
 impl Source {
-    /// Sets the owner's decisions about tables, the encoding of texts, and `key = "none"` of folders.
+    /// Sets the owner's decisions about tables, the encoding of texts, and `key` of folders.
     #[must_use]
     pub fn with_keys(self, keys: &TableKeys) -> Self {
         match self {
@@ -173,8 +175,13 @@ impl Source {
             Self::Text { path, key, encoding } => {
                 Self::Text { path, key, encoding: keys.encoding.clone().or(encoding) }
             }
-            Self::Folder { path, size, mean, std, .. } if keys.key.as_deref() == Some("none") => {
-                Self::Folder { path, key: FolderKey::None, size, mean, std }
+            Self::Folder { path, key, size, mean, std } => {
+                let key = match keys.key.as_deref() {
+                    Some("none") => FolderKey::None,
+                    Some("client") => FolderKey::Client,
+                    _ => key,
+                };
+                Self::Folder { path, key, size, mean, std }
             }
             other => other,
         }

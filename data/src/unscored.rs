@@ -9,9 +9,10 @@ use spec::schema::{Content, ImageSchema, Schema, TextSchema};
 use super::alphabet::Numbers;
 use super::augment::{Augment, Pixels};
 use super::dataset::{Dataset, DatasetParts, Normalisation, Store, Tokens};
+use super::formats::parquet::Parquet;
 use super::images::scale_of;
 use super::picture::{self, Decoded, Encoded, Frame};
-use super::table::{NewRows, Scored, TableKeys, guard};
+use super::table::{NewRows, Scored, TableKeys, guard, is_parquet};
 use super::text::Text;
 use super::{DataError, DataInfo, folder, limit};
 
@@ -35,10 +36,10 @@ pub struct NewLines {
     inputs: Dataset,
 }
 
-/// Images of a folder and of those in it, or one file.
+/// Images of a folder and of those in it, of Parquet files, or one file.
 #[derive(Debug)]
 pub struct NewImages {
-    /// Path of each, below the folder that was given.
+    /// Path of each, below the folder that was given; in Parquet with `#` and its row, from 0.
     names: Vec<String>,
     inputs: Dataset,
 }
@@ -95,26 +96,45 @@ impl Encoded for Files {
 
 impl NewImages {
     fn read(path: &Path, schema: &ImageSchema) -> Result<Self, DataError> {
-        let files = if path.is_dir() {
-            let mut files = folder::images(path, &mut BTreeMap::new())?;
-            files.sort_by_key(|file| file.parent() != Some(path));
-            files
-        } else {
-            vec![path.to_owned()]
+        let shown = |file: &Path| {
+            let below = file.strip_prefix(path).ok().filter(|below| !below.as_os_str().is_empty());
+            below.unwrap_or(file).display().to_string()
         };
+        let mut files =
+            if path.is_dir() { folder::images(path, &mut BTreeMap::new())? } else { vec![path.to_owned()] };
+        files.sort_by_key(|file| file.parent() != Some(path));
         if files.is_empty() {
-            return Err(DataError::missing(path, "an image"));
+            // Hugging Face keeps the files of a data set in `data`.
+            let folders = [path.to_owned(), path.join("data")];
+            let entries = folders.iter().flat_map(|folder| folder::entries(folder).unwrap_or_default());
+            files.extend(entries.filter(|file| is_parquet(file)));
         }
+        match files.first().map(|file| is_parquet(file)) {
+            None => Err(DataError::missing(path, "an image")),
+            Some(true) => {
+                let rows = Parquet::default().rows_in(files)?;
+                Self::decode(&rows, schema, &|index| {
+                    let (file, row) = rows.origin(index);
+                    format!("{}#{row}", shown(file))
+                })
+            }
+            Some(false) => {
+                let files = Files(files);
+                Self::decode(&files, schema, &|index| shown(&files.0[index]))
+            }
+        }
+    }
+
+    fn decode(
+        images: &impl Encoded,
+        schema: &ImageSchema,
+        name: &dyn Fn(usize) -> String,
+    ) -> Result<Self, DataError> {
         let frame = Frame::of_schema(schema);
         let shape @ Pixels { channels, height, width } = frame.shape;
-        let files = Files(files);
-        let Decoded { kept, pixels, damaged, .. } = picture::decode_all(&files, frame)?;
-        let shown = |index: usize| {
-            let file = &files.0[index];
-            file.strip_prefix(path).ok().filter(|below| !below.as_os_str().is_empty()).unwrap_or(file)
-        };
-        let names: Vec<String> = kept.iter().map(|&index| shown(index).display().to_string()).collect();
-        let bad: Vec<String> = damaged.iter().map(|(index, _)| shown(*index).display().to_string()).collect();
+        let Decoded { kept, pixels, damaged, .. } = picture::decode_all(images, frame)?;
+        let names: Vec<String> = kept.iter().copied().map(name).collect();
+        let bad: Vec<String> = damaged.iter().map(|(index, _)| name(*index)).collect();
         let mut line = format!("{} images of {shape}", names.len());
         if !bad.is_empty() {
             line += &["; warning: cannot be read: ", &bad.join(", ")].concat();

@@ -32,7 +32,7 @@ pub(super) struct Buffer {
     skipped: usize,
     /// Whether `own` goes to the store. Vectors that others have made do not: nobody would take as many out.
     is_reused: bool,
-    lent: Option<lent::Part>,
+    lent: Option<lent::LentSlice>,
 }
 
 impl Buffer {
@@ -133,18 +133,18 @@ mod lent {
 
     /// Part of a slice; exists only while [`lend`] runs.
     #[derive(Debug)]
-    pub(super) struct Part {
+    pub(super) struct LentSlice {
         start: NonNull<f32>,
         length: usize,
         _lease: Arc<()>,
     }
 
     // SAFETY: shared reading of scalars.
-    unsafe impl Send for Part {}
+    unsafe impl Send for LentSlice {}
     // SAFETY: shared reading of scalars.
-    unsafe impl Sync for Part {}
+    unsafe impl Sync for LentSlice {}
 
-    impl Part {
+    impl LentSlice {
         pub(super) fn values(&self) -> &[f32] {
             // SAFETY: a borrowed slice; `lend` does not let go of it while a part with the lease exists.
             unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.length) }
@@ -160,7 +160,7 @@ mod lent {
         /// Some of it, to be read where it lies.
         pub(in super::super) fn part(&self, range: Range<usize>) -> Buffer {
             let values = &self.values[range];
-            let part = Part {
+            let part = LentSlice {
                 start: NonNull::from(values).cast(),
                 length: values.len(),
                 _lease: self.lease.clone(),

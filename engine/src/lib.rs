@@ -24,7 +24,6 @@ mod tape;
 mod tensor;
 #[cfg(test)]
 mod tests;
-pub mod vectors;
 
 pub use answers::{Answers, Frozen, Question, Unanswered};
 pub use clipped::{Clip, Clipped};

@@ -57,3 +57,7 @@ impl AdPsgd {
         self.mix_pair(round, nodes.0, nodes.1, task);
     }
 }
+
+/// Earlier name of [`crate::report::MixingSetup`].
+#[deprecated(note = "use `MixingSetup`")]
+pub type Plan = crate::report::MixingSetup;

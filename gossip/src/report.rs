@@ -1,6 +1,8 @@
 //! The topology report: what to expect of a schedule before the run starts, with errors that forbid it
 //! and warnings that say what to change. A plain data structure; [`std::fmt::Display`] is its text.
 
+#[allow(deprecated, reason = "programs that use it")]
+pub use crate::renamed::Plan;
 use crate::{
     Schedule,
     analysis::{Analysis, analyse},
@@ -27,7 +29,7 @@ pub enum Mode {
 /// Facts known of the run. Unknown ones leave their lines out of the report.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Plan {
+pub struct MixingSetup {
     /// How peers mix.
     pub mode: Mode,
     /// Mixing steps a round (multiple gossip), at least 1.
@@ -48,7 +50,7 @@ pub struct Plan {
     pub message: Bytes,
 }
 
-impl Plan {
+impl MixingSetup {
     /// A plan of which only the mode is known: one mixing step a round, no loss, with ledger.
     pub fn new(mode: Mode) -> Self {
         let (rounds, step, smoothness, pilot) = (None, None, None, None);
@@ -63,7 +65,7 @@ pub struct Report {
     /// `kind` of the topology.
     pub topology: String,
     /// Facts known of the run.
-    pub plan: Plan,
+    pub plan: MixingSetup,
     /// Facts of the schedule; rates are per mixing step.
     pub analysis: Analysis,
     /// `λ^Q`: factor by which disagreement shrinks in a round.
@@ -101,7 +103,7 @@ pub struct Bytes {
 
 impl Report {
     /// The report of a schedule under a plan. `O(n³)` in time, for twice the nodes as well.
-    pub fn new(schedule: &Schedule, plan: Plan) -> Self {
+    pub fn new(schedule: &Schedule, plan: MixingSetup) -> Self {
         let analysis = analyse(schedule);
         let repeats = plan.repeats.max(1);
         let lambda_round = libm::pow(analysis.lambda, repeats as f64);
@@ -144,7 +146,7 @@ impl Report {
 
     /// Rounds until loss without a ledger makes the run diverge, if that is what is planned.
     fn loss_horizon(&self) -> Option<u64> {
-        let Plan { loss, ledger, step, smoothness, mode, .. } = &self.plan;
+        let MixingSetup { loss, ledger, step, smoothness, mode, .. } = &self.plan;
         if *ledger || *mode != Mode::Push {
             return None;
         }

@@ -256,7 +256,9 @@ mod x86 {
     pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
         let starts =
             [beginning(key, counter, stream), beginning(key, counter.wrapping_add(LANES as u64), stream)];
-        let [mut x, mut y] = starts;
+        // Registers in memory make the compiler align the stack, where it keeps a few during the rounds: across two lines
+        // of the cache they cost up to a quarter more, by the chance of where a thread's stack begins.
+        let [mut x, mut y] = *std::hint::black_box(&starts);
         for _ in 0..10 {
             quarters!(x, [0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]);
             quarters!(y, [0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]);

@@ -29,7 +29,7 @@ fn pairs_length(circle: &Circle) -> usize {
 }
 
 /// Shares of one helper: of an update's own mask, and of its masks with neighbours, by their index.
-pub(crate) struct Parts {
+pub(crate) struct HelperShares {
     pub(crate) own: Vec<u8>,
     pub(crate) pairs: Vec<u8>,
 }
@@ -54,7 +54,7 @@ impl SealKeys<'_> {
     }
 
     /// Appends both parts, sealed.
-    pub(crate) fn seal(&self, parts: Parts, out: &mut Vec<u8>) {
+    pub(crate) fn seal(&self, parts: HelperShares, out: &mut Vec<u8>) {
         for (part, mut bytes) in [("seal own", parts.own), ("seal pairs", parts.pairs)] {
             let key = self.key(part);
             let sealed = key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut bytes);

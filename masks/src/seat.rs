@@ -7,7 +7,7 @@
 use crate::{
     Circle, Digest, Identity, Masks, Objection, Salt, Sign,
     hash::{fill_keyed, keyed},
-    sealed::{Parts, SealKeys},
+    sealed::{HelperShares, SealKeys},
     shares::share,
 };
 use serde::{Deserialize, Serialize};
@@ -86,7 +86,7 @@ impl<'a> Seat<'a> {
             let mut shares = seeds.iter().enumerate().map(shared);
             let own = shares.next().expect("its own seed is the first").to_vec();
             let keys = SealKeys { circle, from: self.index, to: *helper, salt: &salt, root: &root };
-            keys.seal(Parts { own, pairs: shares.flatten().collect() }, &mut bytes);
+            keys.seal(HelperShares { own, pairs: shares.flatten().collect() }, &mut bytes);
         }
         Ok(Masked { masks, sealed: bytes })
     }

@@ -7,7 +7,7 @@ use std::num::NonZeroU64;
 
 use privacy::{
     Adjacency, Budget, Event, Ledger, Mechanism, NoiseMultiplier, Probability, Sampling, Unit,
-    accountants::{calibrate::Plan, report},
+    accountants::{calibrate::GaussianRun, report},
 };
 use serde_json::Value;
 
@@ -56,7 +56,7 @@ fn measure(case: &Value, rounds: u64, delta: f64) -> Line {
     ledger.record(event).expect("covered");
     let (epsilon_ms, found) = timed(|| report::epsilon(&ledger, delta, 1));
     let budget = Budget::new(found.epsilon.clamp(1e-9, 1e9), delta).expect("in bounds");
-    let plan = Plan { unit: Unit::Client, adjacency: Adjacency::AddRemove, sampling, rounds };
+    let plan = GaussianRun { unit: Unit::Client, adjacency: Adjacency::AddRemove, sampling, rounds };
     let (calibration_ms, calibrated) = timed(|| plan.noise(budget));
     let calibrated = calibrated.map_or(f64::NAN, NoiseMultiplier::get);
     let own = rounds.get() == case["steps"].as_u64().unwrap_or(0) && delta == number("delta");

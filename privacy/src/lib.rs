@@ -36,6 +36,8 @@ pub mod strategy;
 pub mod trade_off;
 mod widest;
 
+#[allow(deprecated, reason = "programs that use it")]
+pub use crate::renamed::Plan;
 pub use accountants::{
     gaussian::Mu,
     report::{Accountant, Refusal, Report},
@@ -46,4 +48,4 @@ pub use grid::{Grid, OffGrid};
 pub use journal::{Entry, Journal, JournalError};
 pub use ledger::{Adjacency, Categories, Event, Ledger, LedgerError, Mechanism, Sampling, Unit};
 pub use parameters::{Budget, ClipNorm, NoiseMultiplier, ParameterError, Positive, Probability};
-pub use spec::{Plan, PlanError, PrivacySpec, RunFacts, SpecError};
+pub use spec::{NoisePlan, PlanError, PrivacySpec, RunFacts, SpecError};

@@ -22,12 +22,12 @@ const REACH: f64 = 14.0;
 /// The loss of one event.
 #[derive(Debug, Clone)]
 pub(crate) struct Loss {
-    parts: Vec<Part>,
+    parts: Vec<WeightedPair>,
 }
 
 /// A pair of distributions and its share.
 #[derive(Debug, Clone)]
-struct Part {
+struct WeightedPair {
     share: f64,
     noise: Noise,
     upper: Mixture,
@@ -89,7 +89,7 @@ impl Loss {
                 let other = noise.get() / k;
                 let ln_odds = (k * (1.0 - noise.get()) / noise.get()).ln_1p();
                 let noise = Noise::Response { ln_odds, other, rest: noise.get() * (k - 2.0) / k };
-                return Some(Self { parts: vec![Part::certain(noise, 1.0, 0.0)] });
+                return Some(Self { parts: vec![WeightedPair::certain(noise, 1.0, 0.0)] });
             }
             _ => return None,
         };
@@ -98,7 +98,7 @@ impl Loss {
         match event.sampling {
             Sampling::Everyone => {
                 let low = if replace { -far } else { 0.0 };
-                Some(Self { parts: vec![Part::certain(noise, far, low)] })
+                Some(Self { parts: vec![WeightedPair::certain(noise, far, low)] })
             }
             Sampling::Poisson { rate } => {
                 let upper = binomial_mixture(group, rate.get(), unit);
@@ -106,7 +106,7 @@ impl Loss {
                     if replace { binomial_mixture(group, rate.get(), -unit) } else { vec![(1.0, 0.0)] };
                 // No dominating pair is known for several replaced units.
                 (group == 1 || !replace)
-                    .then(|| Self { parts: vec![Part { share: 1.0, noise, upper, lower }] })
+                    .then(|| Self { parts: vec![WeightedPair { share: 1.0, noise, upper, lower }] })
             }
             Sampling::TruncatedPoisson { rate, population, most } if group == 1 => {
                 Some(Self { parts: truncated(noise, rate.get(), population.get(), most.get()) })
@@ -171,20 +171,24 @@ fn binomial_mixture(group: u32, rate: f64, unit: f64) -> Mixture {
 
 /// Poisson sampling with a largest cohort (Ganesh 2025, as in dp-accounting 0.6): when the cohort is
 /// cut, a unit's presence drives out another one, a replacement with sensitivity 2.
-fn truncated(noise: Noise, rate: f64, population: u64, most: u64) -> Vec<Part> {
+fn truncated(noise: Noise, rate: f64, population: u64, most: u64) -> Vec<WeightedPair> {
     let cut = binomial_tail(population - 1, rate, most - 1);
-    let poisson =
-        Part { share: 1.0 - cut, noise, upper: binomial_mixture(1, rate, 1.0), lower: vec![(1.0, 0.0)] };
+    let poisson = WeightedPair {
+        share: 1.0 - cut,
+        noise,
+        upper: binomial_mixture(1, rate, 1.0),
+        lower: vec![(1.0, 0.0)],
+    };
     if cut == 0.0 {
         return vec![poisson];
     }
     let kept = binomial_tail(population, rate, most) * most as f64 / (cut * population as f64);
     let kept = kept.min(1.0);
     let side = |unit| binomial_mixture(1, kept, unit);
-    vec![poisson, Part { share: cut, noise, upper: side(2.0), lower: side(-2.0) }]
+    vec![poisson, WeightedPair { share: cut, noise, upper: side(2.0), lower: side(-2.0) }]
 }
 
-impl Part {
+impl WeightedPair {
     fn certain(noise: Noise, upper: f64, lower: f64) -> Self {
         Self { share: 1.0, noise, upper: vec![(1.0, upper)], lower: vec![(1.0, lower)] }
     }

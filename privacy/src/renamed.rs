@@ -82,3 +82,11 @@ impl Shares {
         self.message(contribution, rotation, secret.0, secret.1)
     }
 }
+
+/// Earlier name of [`crate::NoisePlan`].
+#[deprecated(note = "use `NoisePlan`")]
+pub type Plan = crate::NoisePlan;
+
+/// Earlier name of [`crate::accountants::calibrate::GaussianRun`].
+#[deprecated(note = "use `GaussianRun`")]
+pub type CalibrationPlan = crate::accountants::calibrate::GaussianRun;

@@ -5,7 +5,9 @@
 
 mod plan;
 
-pub use plan::{Plan, PlanError, RunFacts};
+#[allow(deprecated, reason = "programs that use it")]
+pub use crate::renamed::Plan;
+pub use plan::{NoisePlan, PlanError, RunFacts};
 use serde::{Deserialize, Serialize};
 
 use crate::{

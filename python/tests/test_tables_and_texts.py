@@ -90,5 +90,5 @@ def test_a_model_of_text_goes_on_with_each_line(word, program, tmp_path):
     """)
     with Processes(tmp_path, program) as processes:
         processes.run("starling", "simulate", "run.toml", "--clients", 1, "--data", "text.txt", "--out", "out")
-        rows = predicted(processes, "out/model.safetensors", "new.txt", "--sequence", 12)
+        rows = predicted(processes, "out/model.safetensors", "new.txt")
     assert [row["prediction"] for row in rows] == [word[3], word[5]]

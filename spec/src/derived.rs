@@ -40,19 +40,22 @@ impl RunSpec {
     }
 
     /// Notes in a file of the run's model, so that it can be used without the run file: the data's schema and
-    /// the network. Nothing for a run without a schema, but the network of a text's: its alphabet is the plain one.
+    /// the network, of a text also `data.sequence`. Nothing for a run without a schema, but for a text's: its alphabet is
+    /// the plain one.
     pub fn notes(&self) -> BTreeMap<String, String> {
         self.notes_with(self.data.schema.as_ref())
     }
 
     /// Notes in a file of a model whose schema the data alone decide.
     pub fn notes_with(&self, schema: Option<&schema::Schema>) -> BTreeMap<String, String> {
-        if schema.is_none() && !matches!(self.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. }) {
+        let reads_text = matches!(self.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
+        if schema.is_none() && !reads_text {
             return BTreeMap::new();
         }
         let network = serde_json::to_string(&self.model).expect("names and finite numbers only");
         let schema = schema.map(|schema| ("schema".to_owned(), schema.to_json()));
-        schema.into_iter().chain([("network".to_owned(), network)]).collect()
+        let sequence = reads_text.then(|| ("sequence".to_owned(), self.data.sequence.to_string()));
+        schema.into_iter().chain(sequence).chain([("network".to_owned(), network)]).collect()
     }
 
     /// The model, if it is somebody's own.

@@ -143,11 +143,11 @@ impl Mixing {
     pub fn report(&self, rounds: u64) -> report::Report {
         let mut message = message(self.config.method, self.compressor);
         message.per_parameter *= (1 + self.beside().unwrap_or_default()) as f64;
-        let plan = report::Plan {
+        let plan = report::MixingSetup {
             repeats: self.repeats,
             rounds: Some(rounds),
             message,
-            ..report::Plan::new(self.config.mode)
+            ..report::MixingSetup::new(self.config.mode)
         };
         report::Report::new(&self.schedule(), plan)
     }

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tonic::{Response, Status};
-use worker::peer::{Lane, Net};
+use worker::peer::{ConnectionKind, Net};
 
 /// An awaited answer comes within this time or never.
 pub const PATIENCE: Duration = Duration::from_mins(1);
@@ -28,7 +28,7 @@ impl Asker {
 
     /// A connection to whoever answers at an address.
     pub fn client(&self, at: SocketAddr) -> PeersClient<PacedChannel> {
-        self.0.client(&at.to_string(), Lane::Small).expect("an address is one of a peer")
+        self.0.client(&at.to_string(), ConnectionKind::Small).expect("an address is one of a peer")
     }
 
     /// Status of a peer.

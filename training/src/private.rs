@@ -4,7 +4,7 @@
 use super::{ShareMaker, TrainError, steps::StepNoise};
 use algorithms::{Algorithm, Vectors};
 use privacy::{
-    ClipNorm, Event, Grid, Plan as Numbers, PrivacySpec, RunFacts,
+    ClipNorm, Event, Grid, NoisePlan as Numbers, PrivacySpec, RunFacts,
     sampler::{Key, Kind, ReleaseKey, SHARD, Sampler, Short},
     spec::{Clipping, MechanismKind},
 };

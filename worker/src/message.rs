@@ -7,7 +7,7 @@
 use crate::client_state::Pending;
 use algorithms::{
     Vector, Vectors,
-    evaluation::{Cell, Details, Part, ScorePart},
+    evaluation::{Cell, ConfidenceBin, Details, ScorePart},
 };
 use privacy::ClipNorm;
 use proto::{
@@ -311,7 +311,7 @@ pub fn report(run: &RunId, round: u64, judged: Judged, by_name: bool) -> v1::Eva
     let Judged { shared: Measured { scores: shared, metrics }, personal, details } = judged;
     let Details { confusion, parts, scores: ranked } = details.unwrap_or_default();
     let cell = |Cell { label, prediction, count }: Cell| v1::ConfusionCell { label, prediction, count };
-    let part = |sums: Part| v1::CalibrationPart {
+    let part = |sums: ConfidenceBin| v1::CalibrationPart {
         part: sums.part,
         count: sums.count,
         residual: sums.residual,

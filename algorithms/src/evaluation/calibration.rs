@@ -139,7 +139,7 @@ impl Calibration {
         }
         let (mut squared, mut null, mut first, mut second) = (0.0, 0.0, 0.0, 0.0);
         for cube in cubes {
-            let Parts { pairs, variance, moment, mean } = cube.parts();
+            let CubeTerms { pairs, variance, moment, mean } = cube.parts();
             squared += pairs / n;
             null += variance / (n * n);
             first += cube.count / n * moment;
@@ -186,7 +186,7 @@ pub(super) struct Cube {
 }
 
 /// Terms that one cube adds to the estimators.
-struct Parts {
+struct CubeTerms {
     /// Σ_{i≠j} U_i·U_j / (n_B − 1).
     pairs: f64,
     /// Variance of `pairs` for a calibrated model.
@@ -224,7 +224,7 @@ impl Cube {
         }
     }
 
-    fn parts(&self) -> Parts {
+    fn parts(&self) -> CubeTerms {
         let (n, top) = (self.count, self.sum.len());
         let mean: Vec<f64> = self.sum.iter().map(|sum| sum / n).collect();
         let norm: f64 = mean.iter().map(|m| m * m).sum();
@@ -232,12 +232,12 @@ impl Cube {
             (0..top * top).map(|at| mean[at / top] * self.products[at] * mean[at % top] / n).sum();
         let moment = 4.0 * form - 3.0 * norm * norm;
         if n < 2.0 {
-            return Parts { pairs: 0.0, variance: 0.0, moment, mean: norm };
+            return CubeTerms { pairs: 0.0, variance: 0.0, moment, mean: norm };
         }
         let squares: f64 = (0..top).map(|i| self.products[i * top + i]).sum();
         let pairs = (n * n * norm - squares) / (n - 1.0);
         let traces = self.spread.iter().map(|s| s * s).sum::<f64>() - self.spread_squares;
-        Parts { pairs, variance: 2.0 * traces / (n - 1.0).powi(2), moment, mean: norm }
+        CubeTerms { pairs, variance: 2.0 * traces / (n - 1.0).powi(2), moment, mean: norm }
     }
 }
 

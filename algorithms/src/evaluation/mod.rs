@@ -14,7 +14,7 @@ mod selection;
 mod tally;
 
 #[allow(deprecated, reason = "programs that use it")]
-pub use crate::renamed::read;
+pub use crate::renamed::{Part, read};
 pub use by_class::{ByClass, auc};
 pub use calibration::{Calibration, Sample, bins_for};
 pub use distribution::{Spread, expected_accuracies, own_accuracies};
@@ -25,7 +25,7 @@ pub use metric::{
 };
 pub use ranking::{RANKED, Ranking, SCORES, ScorePart};
 pub use selection::{Criteria, Criterion, Patience, Scored, Selection, is_due};
-pub use tally::{CLASSES, Cell, Details, PARTS, Part, Tally};
+pub use tally::{CLASSES, Cell, ConfidenceBin, Details, PARTS, Tally};
 
 use serde::{Deserialize, Serialize};
 

@@ -36,7 +36,7 @@ pub struct Cell {
 /// Sums over the predictions whose confidence `Z` lies in one part of the axis. With `U = Y − Z`, `Y` 1 if the
 /// prediction is right and 0 if not, and `S = Z(1 − Z)`; in units of 2⁻³⁰, each prediction rounded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Part {
+pub struct ConfidenceBin {
     /// Number of the part, below [`PARTS`].
     pub part: u32,
     /// Predictions.
@@ -57,7 +57,7 @@ pub struct Details {
     /// Counts that are not 0; none for more than [`CLASSES`] classes.
     pub confusion: Vec<Cell>,
     /// Parts that are not empty.
-    pub parts: Vec<Part>,
+    pub parts: Vec<ConfidenceBin>,
     /// Parts of the axes of scores that are not empty; none for more than [`RANKED`] classes, and none from older
     /// workers.
     pub scores: Vec<ScorePart>,
@@ -74,7 +74,7 @@ impl Details {
         };
         let told = classes <= CLASSES as usize;
         let cells = seen.confusion.counts.iter().enumerate().filter(|_| told).filter_map(cell);
-        let mut parts = vec![Part::default(); PARTS];
+        let mut parts = vec![ConfidenceBin::default(); PARTS];
         for (z, right) in seen.sample.first() {
             let at = part_of(z, PARTS);
             let z = f64::from(z);
@@ -97,7 +97,7 @@ impl Details {
         let all = sum(self.confusion.iter().map(|cell| cell.count));
         let hits = self.confusion.iter().filter(|cell| cell.label == cell.prediction).map(|cell| cell.count);
         let cells = self.confusion.iter().all(|cell| cell.label < CLASSES && cell.prediction < CLASSES);
-        let parts = self.parts.iter().all(Part::is_possible);
+        let parts = self.parts.iter().all(ConfidenceBin::is_possible);
         let counted = sum(self.parts.iter().map(|part| part.count));
         let fits = |count: Option<u64>, most: u64| count.is_some_and(|count| count <= most);
         let places = self.scores.iter().all(|told| told.class < RANKED as u32 && told.part < SCORES as u32);
@@ -120,7 +120,7 @@ fn sum(mut counts: impl Iterator<Item = u64>) -> Option<u64> {
     counts.try_fold(0, u64::checked_add)
 }
 
-impl Part {
+impl ConfidenceBin {
     fn is_possible(&self) -> bool {
         let most = self.count.min(PREDICTIONS) as i64 * ONE as i64;
         let within = |value: i64| (0..=most).contains(&value);

@@ -19,7 +19,7 @@ pub use beside::{ServerQuestion, ServerStep};
 pub use error::{FormulaError, ProgramError, ProgramFault, ServerStepError};
 pub use formula::{Formulas, Inputs, Node, Op, Source};
 pub use peer::{PeerProgram, PeerResult, PeerStep, PeerVectors, Task, is_for_peers, peer_program};
-pub use program::{Mean, Over, Place, Program};
+pub use program::{Mean, Over, ProbeKind, Program};
 
 use crate::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Scalar, Vectors,
@@ -315,11 +315,11 @@ impl<S: Scalar> Algorithm<S> for Own {
             shift: shift.map(Arc::new),
             offset: offset.map(Arc::new),
             probe: match self.program.probe {
-                Place::Here => Probe::Here,
+                ProbeKind::Here => Probe::Here,
                 // Two gradients also where `rho` is 0: what a step takes must not depend on vectors that change, or
                 // nobody could pay for it before the run.
-                Place::Ascent => Probe::Ascent { rho },
-                Place::Merged => Probe::Merged { rho, merge: number("merge", S::ONE) },
+                ProbeKind::Ascent => Probe::Ascent { rho },
+                ProbeKind::Merged => Probe::Merged { rho, merge: number("merge", S::ONE) },
             },
             update: self.update(down, state, shown.collect()),
             ..LocalPlan::default()

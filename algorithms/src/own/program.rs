@@ -57,7 +57,7 @@ pub struct Program {
     pub plan: Formulas,
     /// Point at which a gradient is taken.
     #[serde(default)]
-    pub probe: Place,
+    pub probe: ProbeKind,
     /// A local step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<Formulas>,
@@ -109,7 +109,7 @@ impl From<Over> for Scale {
 /// Point at which a gradient is taken: those of [`crate::local::Probe`] that need no vector.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Place {
+pub enum ProbeKind {
     /// At the weights.
     #[default]
     Here,

@@ -1,7 +1,7 @@
 //! A program as lines that people read before a worker may run it: one for each result, and one for each operation that
 //! several results share, so that the text is never much longer than the program. Long chains are cut into lines, too.
 
-use super::{Formulas, Node, Op, Over, Place, Program};
+use super::{Formulas, Node, Op, Over, ProbeKind, Program};
 use crate::fold::Weighting;
 use std::fmt;
 
@@ -162,9 +162,9 @@ impl fmt::Display for Program {
             lines(f, title, formulas, letter)?;
             if title == "round" {
                 match self.probe {
-                    Place::Here => {}
-                    Place::Ascent => line(f, title, "probe", "ascent")?,
-                    Place::Merged => line(f, title, "probe", "merged")?,
+                    ProbeKind::Here => {}
+                    ProbeKind::Ascent => line(f, title, "probe", "ascent")?,
+                    ProbeKind::Merged => line(f, title, "probe", "merged")?,
                 }
             }
             if title == "client" {

@@ -240,8 +240,9 @@ impl Round {
             cost.client_bytes = integers.len() + sealed.len();
             records.insert(*index, record);
             let name = self.circle.name(*index);
-            let added = timed(&mut cost.coordinator, || {
-                uploads.add_parts(&self.circle, name, words.as_ref(), &sealed)
+            let added = timed(&mut cost.coordinator, || match words {
+                Integers::Narrow(words) => uploads.add_parts(&self.circle, name, words, &sealed),
+                Integers::Wide(words) => uploads.add_parts(&self.circle, name, words, &sealed),
             });
             added.map_err(Failure::internal)?;
         }

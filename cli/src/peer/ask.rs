@@ -5,7 +5,7 @@ use crate::{
     output,
     run::export::{self, Exported},
 };
-use ::worker::peer::{Lane, Net};
+use ::worker::peer::{ConnectionKind, Net};
 use identity::{Bundle, Outward};
 use proto::{
     digest::Digest,
@@ -53,7 +53,7 @@ impl Asked {
         Net::new(&bundle, Arc::new(Outward::from_environment())).map(Self).map_err(|error| wrong(&error))
     }
 
-    fn client(&self, address: &str, lane: Lane) -> Result<PeersClient<PacedChannel>, Failure> {
+    fn client(&self, address: &str, lane: ConnectionKind) -> Result<PeersClient<PacedChannel>, Failure> {
         self.0.client(address, lane).map_err(|error| Failure::usage(format!("--peer {address}: {error}")))
     }
 
@@ -68,8 +68,10 @@ impl Asked {
         name: Option<&str>,
     ) -> Result<v1::PeerStatusReply, Failure> {
         let mut client = match name {
-            None => self.client(address, Lane::Small)?,
-            Some(name) => self.0.client_of(name, address, Lane::Small).map_err(Failure::internal)?,
+            None => self.client(address, ConnectionKind::Small)?,
+            Some(name) => {
+                self.0.client_of(name, address, ConnectionKind::Small).map_err(Failure::internal)?
+            }
         };
         let reply = timeout(CALL, client.peer_status(v1::PeerStatusRequest {})).await;
         reply
@@ -79,14 +81,14 @@ impl Asked {
     }
 
     pub(crate) async fn leave(&self, address: &str) -> Result<(), Failure> {
-        let mut client = self.client(address, Lane::Small)?;
+        let mut client = self.client(address, ConnectionKind::Small)?;
         let reply = timeout(CALL, client.leave_run(v1::LeaveRunRequest {})).await;
         reply.map_err(|_| silent(address))?.map(drop).map_err(|status| failed(address, &status))
     }
 
     /// Gives a peer a list of revoked certificates.
     pub(crate) async fn revoke(&self, address: &str, list: &str) -> Result<(), Failure> {
-        let mut client = self.client(address, Lane::Small)?;
+        let mut client = self.client(address, ConnectionKind::Small)?;
         let request = v1::RevokeRequest { revocations: list.to_owned() };
         let reply = timeout(CALL, client.revoke(request)).await;
         reply.map_err(|_| silent(address))?.map(drop).map_err(|status| failed(address, &status))
@@ -94,7 +96,7 @@ impl Asked {
 
     /// A peer's model, verified.
     pub(crate) async fn model(&self, address: &str) -> Result<(ExportHeader, Vec<f32>), Failure> {
-        let mut client = self.client(address, Lane::Vectors)?;
+        let mut client = self.client(address, ConnectionKind::Vectors)?;
         let request = v1::ModelRequest { digest: Vec::new(), offset: 0 };
         let reply = timeout(CALL, client.model(request)).await.map_err(|_| silent(address))?;
         let mut stream = reply.map_err(|status| failed(address, &status))?.into_inner();

@@ -3,7 +3,7 @@
 
 use algorithms::{
     fold::Weighting,
-    own::{Formulas, Node, Op, Over, Place, Program},
+    own::{Formulas, Node, Op, Over, ProbeKind, Program},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +35,7 @@ fn head(program: &Program) -> String {
         .collect::<Vec<_>>()
         .concat();
     let values: Vec<String> = keys.iter().map(|(key, value)| format!("{key}: {value:?}")).collect();
-    let probe = if program.probe == Place::Here { "LocalPlan" } else { "{LocalPlan, Probe}" };
+    let probe = if program.probe == ProbeKind::Here { "LocalPlan" } else { "{LocalPlan, Probe}" };
     let keeps = [&program.plan, &program.finish].iter().any(|part| {
         part.nodes.iter().any(|node| matches!(node, Node::Vector(name) if name.starts_with("own.")))
     });
@@ -159,9 +159,9 @@ fn plan(program: &Program) -> String {
     let rho = number(&mut method, "rho", "S::ZERO");
     let merge = number(&mut method, "merge", "S::ONE");
     let probe = match program.probe {
-        Place::Here => String::new(),
-        Place::Ascent => format!("            probe: Probe::Ascent {{ rho: {rho} }},\n"),
-        Place::Merged => format!("            probe: Probe::Merged {{ rho: {rho}, merge: {merge} }},\n"),
+        ProbeKind::Here => String::new(),
+        ProbeKind::Ascent => format!("            probe: Probe::Ascent {{ rho: {rho} }},\n"),
+        ProbeKind::Merged => format!("            probe: Probe::Merged {{ rho: {rho}, merge: {merge} }},\n"),
     };
     let lines = method.lines(&vectors, "down[MODEL].len()");
     let made = vectors

@@ -9,7 +9,7 @@ use crate::{
 use clap::Subcommand;
 use gossip::{
     Params, Schedule, make,
-    report::{Level, Mode, Plan, Report},
+    report::{Level, MixingSetup, Mode, Report},
     topologies::TOPOLOGIES,
 };
 use proto::nearest::{explain, nearest};
@@ -141,14 +141,14 @@ fn report(ask: &Ask) -> Result<(), Failure> {
     if !(0.0..1.0).contains(&ask.loss) {
         return Err(Failure::usage(format!("--loss {}: expected at least 0 and below 1", ask.loss)));
     }
-    let plan = Plan {
+    let plan = MixingSetup {
         repeats: ask.repeats,
         rounds: ask.rounds,
         step: ask.step,
         smoothness: ask.smoothness,
         loss: ask.loss,
         ledger: !ask.no_ledger,
-        ..Plan::new(mode)
+        ..MixingSetup::new(mode)
     };
     let report = Report::new(&schedule, plan);
     if let Some(file) = &ask.svg {

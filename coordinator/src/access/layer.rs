@@ -14,26 +14,26 @@ use tonic::{
 };
 use tower::{Layer, Service};
 
-/// Puts [`Guard`] around a service.
+/// Puts [`AccessFilter`] around a service.
 #[derive(Debug, Clone)]
 pub(crate) struct GuardLayer(pub(crate) Arc<Access>);
 
 impl<S> Layer<S> for GuardLayer {
-    type Service = Guard<S>;
+    type Service = AccessFilter<S>;
 
-    fn layer(&self, inner: S) -> Guard<S> {
-        Guard { access: Arc::clone(&self.0), inner }
+    fn layer(&self, inner: S) -> AccessFilter<S> {
+        AccessFilter { access: Arc::clone(&self.0), inner }
     }
 }
 
 /// Lets a call through or answers it with the reason why not.
 #[derive(Debug, Clone)]
-pub(crate) struct Guard<S> {
+pub(crate) struct AccessFilter<S> {
     access: Arc<Access>,
     inner: S,
 }
 
-impl<S> Service<Request<Body>> for Guard<S>
+impl<S> Service<Request<Body>> for AccessFilter<S>
 where
     S: Service<Request<Body>, Response = Response<Body>>,
 {

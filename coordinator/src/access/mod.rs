@@ -206,7 +206,7 @@ impl Access {
             let now = Clock::wall_s();
             if now >= closed.authority.until() {
                 health.failed(
-                    crate::health::Part::Certificate,
+                    crate::health::Component::Certificate,
                     "the certificate authority has expired; make a new one with `starling ca init`",
                 );
                 continue;
@@ -214,16 +214,16 @@ impl Access {
             // One that was issued by a clock that ran ahead is not valid yet.
             if now >= issued && now < closed.renewal_due(issued) {
                 // The clock may have shown a time after the authority's end.
-                health.works(crate::health::Part::Certificate);
+                health.works(crate::health::Component::Certificate);
                 continue;
             }
             match closed.renew_own(now) {
                 Ok(()) => {
                     tracing::info!("the coordinator's certificate was renewed");
-                    health.works(crate::health::Part::Certificate);
+                    health.works(crate::health::Component::Certificate);
                     issued = now;
                 }
-                Err(error) => health.failed(crate::health::Part::Certificate, &error),
+                Err(error) => health.failed(crate::health::Component::Certificate, &error),
             }
         }
     }

@@ -46,7 +46,7 @@ mod tests;
 #[cfg(test)]
 mod tests_able;
 #[cfg(test)]
-mod tests_flow;
+mod tests_asynchronous;
 #[cfg(test)]
 mod tests_secure;
 #[cfg(test)]
@@ -58,7 +58,7 @@ mod types;
 pub use census::Census;
 pub use evaluation::{Evaluated, Federated, Findings};
 pub use model::ModelSearch;
-pub use pace::{Buffered, Ongoing};
+pub use pace::{AsyncState, Buffered};
 pub use rules::Rules;
 pub use sampling::{Profile, needs_profiles};
 pub use secure::Answer;
@@ -316,7 +316,7 @@ impl Machine {
     }
 
     /// The durable facts of a run without rounds.
-    pub fn ongoing(&self) -> Option<&Ongoing> {
+    pub fn ongoing(&self) -> Option<&AsyncState> {
         self.pace.ongoing()
     }
 
@@ -431,7 +431,7 @@ impl Machine {
             self.end(End::Finished, out);
         } else if self.stops(out) {
             // It was stopped before its end was durable.
-        } else if self.ongoing().is_some_and(|ongoing| *ongoing != Ongoing::default()) {
+        } else if self.ongoing().is_some_and(|ongoing| *ongoing != AsyncState::default()) {
             self.change_tasks(out, |mut tasks| tasks.resume());
         } else if self.open.cohort.is_empty() && self.awaits_judgement() {
             self.phase = Phase::Judging;

@@ -33,7 +33,7 @@ pub struct Buffered {
 
 /// The durable facts of a run without rounds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Ongoing {
+pub struct AsyncState {
     /// Workers that train, and the version that each trains on.
     pub tasks: BTreeMap<String, u64>,
     /// Accepted updates, in order of arrival.
@@ -44,7 +44,7 @@ pub struct Ongoing {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct AsyncRound {
     pub(super) rules: AsyncSpec,
-    pub(super) ongoing: Ongoing,
+    pub(super) ongoing: AsyncState,
     /// Deadline of each worker's task.
     pub(super) deadlines: BTreeMap<String, Millis>,
     /// Accepted updates whose workers have not been told so: (worker, version).
@@ -128,7 +128,7 @@ impl From<Pace> for Option<AsyncRound> {
 
 impl Pace {
     /// Creates the pace that a run file asks for, with the tasks and the buffer that were stored.
-    pub(super) fn new(rules: Option<AsyncSpec>, ongoing: Ongoing) -> Self {
+    pub(super) fn new(rules: Option<AsyncSpec>, ongoing: AsyncState) -> Self {
         let tasks = |rules| AsyncRound {
             rules,
             ongoing,
@@ -145,7 +145,7 @@ impl Pace {
     }
 
     /// The durable facts of a run without rounds.
-    pub(super) fn ongoing(&self) -> Option<&Ongoing> {
+    pub(super) fn ongoing(&self) -> Option<&AsyncState> {
         match self {
             Self::Rounds => None,
             Self::Buffered(tasks) => Some(&tasks.ongoing),

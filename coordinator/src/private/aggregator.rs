@@ -4,7 +4,7 @@ use super::{RandomnessError, Secret};
 use crate::machine::Refusal;
 use algorithms::{Algorithm, RoundFacts, Vectors, fold::Fold};
 use privacy::{
-    Adjacency, ClipNorm, Event, Grid, Journal, OffGrid, ParameterError, Plan, PrivacySpec, RunFacts,
+    Adjacency, ClipNorm, Event, Grid, Journal, NoisePlan, OffGrid, ParameterError, PrivacySpec, RunFacts,
     accountants::report,
     adaptive::AdaptiveClip,
     correlated::{CorrelatedNoise, State, StreamError},
@@ -37,7 +37,7 @@ const LOSS: u32 = 3;
 #[derive(Debug, Clone)]
 pub struct PrivateAggregator {
     spec: PrivacySpec,
-    plan: Plan,
+    plan: NoisePlan,
     facts: RunFacts,
     folds: Vec<Fold>,
     shapes: Vec<(&'static str, usize)>,
@@ -205,7 +205,7 @@ impl PrivateAggregator {
     }
 
     /// Noise, cost and budget that follow from the section.
-    pub fn plan(&self) -> &Plan {
+    pub fn plan(&self) -> &NoisePlan {
         &self.plan
     }
 

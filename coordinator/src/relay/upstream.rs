@@ -2,7 +2,7 @@
 //! nothing for its workers, and says so.
 
 use super::{Upstream, connections::Connections};
-use crate::health::{Health, Part};
+use crate::health::{Component, Health};
 use futures::future::BoxFuture;
 use proto::{health::is_serving, limits::CALL, line::PacedChannel, v1::fleet_client::FleetClient};
 use std::{
@@ -26,7 +26,7 @@ pub(crate) struct UpstreamLink {
 impl UpstreamLink {
     /// A link that has not joined the coordinator, as health tells from now on.
     pub(super) fn new(health: Health) -> Self {
-        health.waits_for(Part::Upstream, "the relay has not joined the coordinator yet");
+        health.waits_for(Component::Upstream, "the relay has not joined the coordinator yet");
         Self { connections: OnceLock::new(), health }
     }
 
@@ -52,7 +52,7 @@ impl UpstreamLink {
             let connections = self.connections.get_or_init(|| Connections::new(upstream));
             loop {
                 let why = self.listen_to_health(connections).await;
-                self.health.failed(Part::Upstream, &why);
+                self.health.failed(Component::Upstream, &why);
                 sleep(PAUSE).await;
             }
         };
@@ -73,8 +73,8 @@ impl UpstreamLink {
         };
         loop {
             match told.message().await {
-                Ok(Some(answer)) if is_serving(&answer) => self.health.works(Part::Upstream),
-                Ok(Some(_)) => self.health.failed(Part::Upstream, "it cannot work at present"),
+                Ok(Some(answer)) if is_serving(&answer) => self.health.works(Component::Upstream),
+                Ok(Some(_)) => self.health.failed(Component::Upstream, "it cannot work at present"),
                 Ok(None) => return "it has stopped".to_owned(),
                 Err(status) => return status.message().to_owned(),
             }

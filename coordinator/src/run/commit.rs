@@ -4,13 +4,13 @@
 use super::{
     Shared,
     aggregate::BLOCK,
+    asynchronous::Batch,
     combine::{FOLDER, centre_name},
-    flow::Batch,
     private::Noise,
 };
 use crate::{
     closing::{Closing, close_moved, close_round, close_void, tell_noisy_metrics},
-    health::{Health, Part},
+    health::{Component, Health},
     host::missing_server_step,
     machine::Counted,
     spool::{Spool, SpoolError},
@@ -294,12 +294,12 @@ fn persevere<T>(
     loop {
         match step() {
             Ok(value) => {
-                health.works(Part::Store);
+                health.works(Component::Store);
                 return Some(value);
             }
             Err(error) => {
                 tracing::error!(run, %error, "the store failed; trying again in {pause:?}");
-                health.failed(Part::Store, &error.to_string());
+                health.failed(Component::Store, &error.to_string());
             }
         }
         std::thread::sleep(pause);

@@ -1,7 +1,7 @@
 //! The event log of a run: lines that wait to be written, and readers that wait for new ones.
 
 use crate::{
-    health::{Health, Part},
+    health::{Component, Health},
     store::{Store, StoredEvent},
 };
 use proto::event::RunEvent;
@@ -61,7 +61,7 @@ impl EventLog {
             Ok(()) => self.unwritten.clear(),
             Err(error) => {
                 tracing::error!(%error, "events cannot be written; they are kept in memory");
-                health.failed(Part::Store, &error.to_string());
+                health.failed(Component::Store, &error.to_string());
             }
         }
     }

@@ -3,6 +3,7 @@
 
 use super::aggregate::BLOCK;
 use algorithms::ring::Integers;
+use bytemuck::Pod;
 use masks::{Circle, Masks, Receipt, Salt, Sealed, Sign, Width, Word, differing, outlier};
 use rayon::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,21 +48,24 @@ pub struct Misfit {
 
 impl MaskedUploads {
     /// Adds an update, unless its masks differ from those of most others; then it says so.
-    pub(super) fn add(&mut self, circle: &Circle, update: &MaskedUpdate) -> Result<(), String> {
+    pub(super) fn add(&mut self, circle: &Circle, mut update: MaskedUpdate) -> Result<(), String> {
         let width = circle.terms().width;
-        let (integers, behind) = update.payload.split_at(circle.terms().length as usize * words_of(width));
-        self.add_parts(circle, &update.worker, bytemuck::cast_slice(integers), bytemuck::cast_slice(behind))
+        let behind = update.payload.split_off(circle.terms().length as usize * words_of(width));
+        self.add_parts(circle, &update.worker, update.payload, bytemuck::cast_slice(&behind))
     }
 
-    /// The same for the bytes of an update in two parts: its integers, and what is sealed behind them.
+    /// The same for an update in two parts: the bytes of its integers, and what is sealed behind them.
     ///
     /// # Errors
     /// If the worker masks differently from most others, or is none of the round's.
-    pub fn add_parts(
+    ///
+    /// # Panics
+    /// If integers of 32 bits come in words of another size.
+    pub fn add_parts<W: Pod>(
         &mut self,
         circle: &Circle,
         worker: &str,
-        integers: &[u8],
+        integers: Vec<W>,
         sealed: &[u8],
     ) -> Result<(), String> {
         let index = circle.index(worker).ok_or("the worker is not in this round's circle")?;
@@ -72,10 +76,16 @@ impl MaskedUploads {
             let names: Vec<&str> = others.iter().map(|other| circle.name(*other)).collect();
             return Err(format!("it masks differently from {}: {HINT}", names.join(", ")));
         }
-        if self.sum.is_empty() {
-            self.sum = zeros(circle);
+        match (self.sum.is_empty(), circle.terms().width) {
+            // The first update is the sum, and needs no fresh pages.
+            (true, Width::Bits32) => self.sum = Integers::Narrow(bytemuck::cast_vec(integers)),
+            (is_first, _) => {
+                if is_first {
+                    self.sum = zeros(circle);
+                }
+                add(&mut self.sum, bytemuck::cast_slice(&integers));
+            }
         }
-        add(&mut self.sum, integers);
         self.receipts.insert(index, receipt);
         self.sealed.insert(index, sealed.to_vec());
         Ok(())
@@ -256,7 +266,7 @@ pub(crate) mod tests {
         let circle = circle(0, 4);
         let mut uploads = MaskedUploads::default();
         for number in [0, 1, 3] {
-            uploads.add(&circle, &update(&circle, number, 9, &[1, -2, 3, i64::MIN, 5])).unwrap();
+            uploads.add(&circle, update(&circle, number, 9, &[1, -2, 3, i64::MIN, 5])).unwrap();
         }
         assert_eq!(uploads.misfit(&circle), None);
         assert_eq!(uploads.workers(&circle), ["w0", "w1", "w3"]);
@@ -284,14 +294,14 @@ pub(crate) mod tests {
         let circle = circle(0, 4);
         let mut late = MaskedUploads::default();
         for number in 0..3 {
-            late.add(&circle, &update(&circle, number, 9, &[0; 5])).unwrap();
+            late.add(&circle, update(&circle, number, 9, &[0; 5])).unwrap();
         }
-        let refusal = late.add(&circle, &update(&circle, 3, 8, &[0; 5])).unwrap_err();
+        let refusal = late.add(&circle, update(&circle, 3, 8, &[0; 5])).unwrap_err();
         assert!(refusal.starts_with("it masks differently from w0, w1, w2: most likely"), "{refusal}");
         let mut early = MaskedUploads::default();
-        early.add(&circle, &update(&circle, 3, 8, &[0; 5])).unwrap();
+        early.add(&circle, update(&circle, 3, 8, &[0; 5])).unwrap();
         for number in 0..3 {
-            early.add(&circle, &update(&circle, number, 9, &[0; 5])).unwrap();
+            early.add(&circle, update(&circle, number, 9, &[0; 5])).unwrap();
         }
         assert_eq!(early.misfit(&circle).unwrap().worker.as_deref(), Some("w3"));
     }

@@ -3,6 +3,7 @@
 mod actor;
 pub(crate) mod aggregate;
 mod agree;
+pub(crate) mod asynchronous;
 mod background;
 mod buffers;
 pub(crate) mod combine;
@@ -11,7 +12,6 @@ mod display;
 mod eligible;
 mod ending;
 mod event_log;
-pub(crate) mod flow;
 mod introductions;
 pub(crate) mod masked;
 mod messages;

@@ -4,9 +4,9 @@
 use super::{
     Delivery, Successor,
     actor::{Actor, RunContext, decision_in},
+    asynchronous::{Batch, asynchrony, put_update},
     commit::{Done, Job, RETRY_FIRST, RETRY_MAX, Refused},
     ending::Ending,
-    flow::{Batch, asynchrony, put_update},
     masked::MaskedUpdate,
     private::{Noise, forget_secrets},
     recovery::{self, Announced},
@@ -20,7 +20,7 @@ use crate::{
     Clock,
     access::{audit, audit::Note},
     closing::{Effort, round_metrics},
-    health::Part,
+    health::Component,
     machine::{Action, Command, Decision, End, Event, Kept, MASKED, Phase, Refusal},
     store::{Replaced, RunRecord, Stored, StoredEvent},
     view,
@@ -312,7 +312,7 @@ impl Actor {
             due.extend(self.judge(&mut metrics));
             if let Err(error) = self.parts.store.append(&self.shared.id, &[], Some(&metrics)) {
                 tracing::error!(%error, "metrics cannot be written");
-                self.parts.health.failed(Part::Store, &error.to_string());
+                self.parts.health.failed(Component::Store, &error.to_string());
             }
             self.shared.told.store(metrics.round + 1, Ordering::Relaxed);
             self.publish(RunEvent::RoundMetrics { metrics: Box::new(metrics) });
@@ -558,12 +558,12 @@ async fn save(parts: &RunContext, record: &RunRecord, events: &[StoredEvent], no
         };
         let saved = tokio::task::spawn_blocking(write).await;
         let error = match saved {
-            Ok(Ok(())) => return parts.health.works(Part::Store),
+            Ok(Ok(())) => return parts.health.works(Component::Store),
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
         tracing::error!(run = record.id, error, "the store failed; trying again in {pause:?}");
-        parts.health.failed(Part::Store, &error);
+        parts.health.failed(Component::Store, &error);
         tokio::select! {
             biased;
             () = parts.stop.cancelled() => return,

@@ -5,8 +5,8 @@
 
 use super::{
     RunContext, Shared,
+    asynchronous::put_durably,
     display::RunDisplay,
-    flow::put_durably,
     masked::{self, MaskedUploads, words_of},
     messages,
     uploads::Uploads,

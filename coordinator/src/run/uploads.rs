@@ -8,7 +8,7 @@ use super::{
     payload::Payload,
 };
 use crate::{
-    health::Part,
+    health::Component,
     machine::Refusal,
     private::{PrivacyState, PrivateAggregator, Sum},
     spool::Spool,
@@ -149,7 +149,7 @@ impl Uploads {
     ) -> Result<Option<String>, String> {
         let mut masked = std::mem::take(&mut self.masked);
         let added = tokio::task::spawn_blocking(move || {
-            let added = masked.add(&circle, &update);
+            let added = masked.add(&circle, update);
             (masked, added)
         });
         let (masked, added) = added.await.map_err(|error| format!("adding an update failed: {error}"))?;
@@ -174,14 +174,14 @@ impl Uploads {
             };
             while let Err(error) = attempt(&mut spool) {
                 tracing::error!(%error, "an update cannot be kept; trying again in {RETRY:?}");
-                health.failed(Part::Store, &error.to_string());
+                health.failed(Component::Store, &error.to_string());
                 std::thread::sleep(RETRY);
                 if stop.is_cancelled() {
                     // Without the file the round is not committed; it is collected again.
                     return Ok(None);
                 }
             }
-            health.works(Part::Store);
+            health.works(Component::Store);
             shared.buffers.give(values);
             Ok::<_, io::Error>(spool)
         });

@@ -1,7 +1,7 @@
 //! A worker's evaluation as it comes over the wire. Whether it is possible is the machine's question.
 
 use crate::machine::{Evaluated, Federated};
-use algorithms::evaluation::{Cell, Details, Part, ScorePart};
+use algorithms::evaluation::{Cell, ConfidenceBin, Details, ScorePart};
 use proto::v1::{self, CalibrationPart, ConfusionCell, EvaluationReport, PersonalScores};
 
 /// Reads a worker's report into the form that the machine takes.
@@ -29,7 +29,7 @@ pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
         loss_sum,
     });
     let cell = |ConfusionCell { label, prediction, count }: ConfusionCell| Cell { label, prediction, count };
-    let part = |told: CalibrationPart| Part {
+    let part = |told: CalibrationPart| ConfidenceBin {
         part: told.part,
         count: told.count,
         residual: told.residual,

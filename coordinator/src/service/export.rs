@@ -130,5 +130,6 @@ fn export_header(record: &RunRecord, model: VectorRef, average: String) -> Expor
         best: None,
         schema: notes.remove("schema").unwrap_or_default(),
         network: notes.remove("network").unwrap_or_default(),
+        sequence: notes.remove("sequence").unwrap_or_default(),
     }
 }

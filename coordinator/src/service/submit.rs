@@ -11,7 +11,7 @@ use crate::{
     Clock,
     access::{audit::Action, noted},
     disk,
-    health::Part,
+    health::Component,
     memory,
     private::PrivateAggregator,
     run::{Actor, Command, RunContext, RunHandle},
@@ -66,7 +66,7 @@ pub(super) async fn submit(
     let submitted = StoredEvent { sequence: 0, time_ms: Clock::unix_ms(), event };
     save_first(&service.parts.store, &record, &[submitted], aggregator.as_deref())
         .inspect_err(|status| note_full_disk(service, status))?;
-    service.parts.health.works(Part::Store);
+    service.parts.health.works(Component::Store);
     let advice =
         [record.spec.few_workers(), record.spec.masks_alone()].into_iter().flatten().map(str::to_owned);
     let notes = best::unjudged(&record.spec, service.parts.host.as_ref()).into_iter().chain(advice).collect();
@@ -109,10 +109,10 @@ pub(super) async fn extend(
 pub(super) fn note_full_disk(service: &Service, status: &Status) {
     let health = &service.parts.health;
     let is_full = NO_ROOM.iter().any(|error| status.message().contains(error));
-    if !is_full || !health.is_working(Part::Store) {
+    if !is_full || !health.is_working(Component::Store) {
         return;
     }
-    health.failed(Part::Store, status.message());
+    health.failed(Component::Store, status.message());
     let waiting =
         disk::wait_for_room(Arc::clone(&service.parts.store), health.clone(), service.parts.stop.clone());
     service.tasks.spawn(waiting);

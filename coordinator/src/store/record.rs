@@ -2,7 +2,7 @@
 
 use super::{History, SecureState, Selected};
 use crate::{
-    machine::{Counted, Machine, Ongoing, Opening, Profile, Restored, needs_profiles},
+    machine::{AsyncState, Counted, Machine, Opening, Profile, Restored, needs_profiles},
     private::PrivacyState,
 };
 use algorithms::{Algorithm, MODEL, Vector, Vectors, evaluation::Selection};
@@ -91,7 +91,7 @@ pub struct RunRecord {
     pub participations: BTreeMap<String, u64>,
     /// Tasks and buffer of a run without rounds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ongoing: Option<Ongoing>,
+    pub ongoing: Option<AsyncState>,
     /// Models of older versions that somebody trains on, or whose updates wait.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<u64, Digest>,

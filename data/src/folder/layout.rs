@@ -166,11 +166,12 @@ impl Layout {
     /// Takes the folder itself, if it has one for each class; else its folders, one for each client.
     fn within(root: PathBuf, is_divided: bool, key: FolderKey) -> Result<Self, DataError> {
         let is_one = key == FolderKey::None || labels::has_table(&root)?;
-        let mut folders = if is_one { Vec::new() } else { clients(&root)? };
+        let mut folders = if is_one { Vec::new() } else { clients(&root, key)? };
         let mut notes = Vec::new();
         match &mut folders[..] {
             [] => folders.push(ClientFolder { client: None, folder: root.clone() }),
             [only] => only.client = None,
+            _ if key == FolderKey::Client => {}
             several => {
                 notes.push(format!("if {} are classes, not clients, set {NO_CLIENTS}", listed(several)));
             }
@@ -188,7 +189,7 @@ fn listed(clients: &[ClientFolder]) -> String {
 }
 
 /// Folders of clients; none if the root holds classes.
-fn clients(root: &Path) -> Result<Vec<ClientFolder>, DataError> {
+fn clients(root: &Path, key: FolderKey) -> Result<Vec<ClientFolder>, DataError> {
     let mut found = Vec::new();
     let mut classes = BTreeMap::new();
     // Folders with images of their own, as classes have them.
@@ -222,11 +223,10 @@ fn clients(root: &Path) -> Result<Vec<ClientFolder>, DataError> {
         let expected = format!("train/{name}/* and test/{name}/* if {name} is a class");
         return Err(DataError::malformed(root, problem, expected));
     }
-    if found.len() > 1 && classes.values().all(|clients| *clients == 1) {
+    if key != FolderKey::Client && found.len() > 1 && classes.values().all(|clients| *clients == 1) {
         let problem = format!("{} hold folders of images without a name in common", listed(&found));
-        let expected = format!(
-            "the same classes in the folder of each client, or {NO_CLIENTS} if these are the classes"
-        );
+        let expected =
+            format!("`key = \"client\"` if these are clients, or {NO_CLIENTS} if they are the classes");
         return Err(DataError::malformed(root, problem, expected));
     }
     Ok(found)

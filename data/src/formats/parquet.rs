@@ -141,6 +141,17 @@ impl Parquet {
         Ok(labels)
     }
 
+    /// Encoded images of some files.
+    pub(crate) fn rows_in(&self, files: Vec<PathBuf>) -> Result<Rows, DataError> {
+        let mut rows = Rows { encoded: Vec::new(), origins: Vec::new() };
+        for path in files {
+            let file = ParquetFile::open(&path)?;
+            rows.origins.push((rows.encoded.len(), path));
+            rows.encoded.extend(file.bytes(self.image_column(&file)?, usize::MAX)?);
+        }
+        Ok(rows)
+    }
+
     fn image_column(&self, file: &ParquetFile) -> Result<usize, DataError> {
         let names = self.image.as_deref().map_or_else(|| vec!["img", "image"], |name| vec![name]);
         let paths = names.iter().flat_map(|n| [format!("{n}.bytes"), (*n).to_owned()]);
@@ -208,13 +219,7 @@ impl<'a> Shards<'a> {
     }
 
     fn rows(&self, split: Split) -> Result<Rows, DataError> {
-        let mut rows = Rows { encoded: Vec::new(), origins: Vec::new() };
-        for path in self.source.files(split)? {
-            let file = ParquetFile::open(&path)?;
-            rows.origins.push((rows.encoded.len(), path));
-            rows.encoded.extend(file.bytes(self.source.image_column(&file)?, usize::MAX)?);
-        }
-        Ok(rows)
+        self.source.rows_in(self.source.files(split)?)
     }
 
     /// The class of each row, by its name where the run or the first file has an order of its own.
@@ -334,11 +339,19 @@ impl Reader for Shards<'_> {
     }
 }
 
-/// Encoded images of a split.
-struct Rows {
+/// Encoded images of some files.
+pub(crate) struct Rows {
     encoded: Vec<ByteArray>,
     /// The first row of each file, to say where a faulty image is.
     origins: Vec<(usize, PathBuf)>,
+}
+
+impl Rows {
+    /// File of an image, and its row there, from 0.
+    pub(crate) fn origin(&self, index: usize) -> (&Path, usize) {
+        let (first, path) = &self.origins[self.origins.partition_point(|(first, _)| *first <= index) - 1];
+        (path, index - first)
+    }
 }
 
 impl Encoded for Rows {
@@ -351,7 +364,7 @@ impl Encoded for Rows {
     }
 
     fn blame(&self, index: usize, problem: String, expected: String) -> DataError {
-        let origin = self.origins.iter().rfind(|(first, _)| *first <= index).expect("a split has a file");
-        DataError::malformed(&origin.1, format!("row {}: {problem}", index - origin.0), expected)
+        let (path, row) = self.origin(index);
+        DataError::malformed(path, format!("row {row}: {problem}"), expected)
     }
 }

@@ -1,4 +1,5 @@
 //! Dates as numbers, for a column that its owner wants as an input: days since 1970. The time of day does not count.
+//! A time with a zone has its day in UTC, which is all that Parquet keeps of it.
 //!
 //! The month of 03/04/2024 follows from all cells of its column, or from the key `dates`.
 
@@ -20,19 +21,30 @@ pub enum DateOrder {
 
 /// The days of a cell in both orders; `None` in one where there is no such day.
 fn readings(cell: &str) -> [Option<i32>; 2] {
-    let date = cell.split(['T', ' ']).next().unwrap_or(cell);
+    let (date, time) = cell.split_once(['T', ' ']).unwrap_or((cell, ""));
     let parts: Vec<&str> = date.split(['-', '/', '.']).collect();
     let number = |part: &str| part.parse::<u16>().ok().map(i32::from);
     let of = |year: &str, month: &str, day: &str| {
         // Of two digits nobody knows the century, nor whether they are the year.
         let year = number(year).filter(|_| year.len() == 4)?;
-        days_of(year, number(month)?, number(day)?)
+        Some(days_of(year, number(month)?, number(day)?)? + days_to_utc(time).unwrap_or(0))
     };
     match parts[..] {
         [year, month, day] if year.len() == 4 => [of(year, month, day); 2],
         [first, second, year] => [of(year, second, first), of(year, first, second)],
         _ => [None; 2],
     }
+}
+
+/// Days by which the date is later in UTC than at a time like `23:30:00-05:00`; `None` for a time without a zone.
+fn days_to_utc(time: &str) -> Option<i32> {
+    let (clock, zone) = time.split_at(time.rfind(['+', '-'])?);
+    let number = |digits: &str| digits.parse::<u8>().ok().map(i32::from);
+    let (hours, rest) = clock.trim_start().split_once(':')?;
+    let minutes = 60 * number(hours)? + number(rest.get(..2)?)?;
+    let digits = zone[1..].replace(':', "");
+    let offset = 60 * number(digits.get(..2)?)? + digits.get(2..4).map_or(Some(0), number)?;
+    Some((minutes + if zone.starts_with('+') { -offset } else { offset }).div_euclid(24 * 60))
 }
 
 /// Days from 1970-01-01 to a day of the Gregorian calendar, if there is such a day.
@@ -98,6 +110,10 @@ mod tests {
             ("1970-01-01", [Some(0); 2]),
             ("1900-03-01T10:00:00", [Some(-25_508); 2]),
             ("2024/02/29 23:59", [Some(19_782); 2]),
+            ("1970-01-02 23:30:00-05:00", [Some(2); 2]),
+            ("1970-01-02T05:29:59.5+0530", [Some(0); 2]),
+            ("1970-01-02 01:00:00+01", [Some(1); 2]),
+            ("1970-01-02 23:59:59.000 +00:00", [Some(1); 2]),
             ("3.4.24", [None; 2]),
             ("03/04/2024", [Some(19_816), Some(19_786)]),
             ("12/31/1999", [None, Some(10_956)]),

@@ -1,11 +1,14 @@
 //! Tables as a data set: one file, or a folder with a table for each client.
 
-use super::{Refusal, Sheet, TableKeys, TableSource, fit::fit};
+use super::{
+    Refusal, Sheet, TableKeys, TableSource,
+    fit::fit,
+    listing::{ENDINGS, SplitTables, clients, files, stem},
+};
 use crate::{
     DataError, DataInfo, Split,
     augment::Augment,
     dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store},
-    folder,
 };
 use spec::schema::{Agreed, Content, Description, Quantity, Schema, TableSchema, agree};
 use std::{
@@ -14,8 +17,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Endings of files that are tables, in a folder of them.
-pub(crate) const ENDINGS: [&str; 9] = ["csv", "tsv", "gz", "xlsx", "xls", "xlsb", "ods", "tab", "parquet"];
 /// Rows for each one that is held out, where no file is.
 const HELD_OUT: usize = 10;
 /// Names that the line on what was read shows of a longer list.
@@ -28,6 +29,27 @@ struct Table {
     /// Name of the table among others.
     name: String,
     sheet: Sheet,
+}
+
+impl Table {
+    /// Reads a split from a folder whose tables are all called like splits; `None` for any other path.
+    fn of_split(source: &TableSource, folder: &Path, held_out: bool) -> Result<Option<Self>, DataError> {
+        let tables = if folder.is_dir() { files(folder)? } else { Vec::new() };
+        // Without `test`, a table that is meant to be held out would be passed over.
+        let splits = SplitTables::of(&tables)
+            .filter(|splits| source.test.is_some() || splits.find(Split::Test).is_none());
+        let split = if held_out { Split::Test } else { Split::Train };
+        let Some(splits) = &splits else { return Ok(None) };
+        let Some((name, files)) = splits.find(split) else { return Ok(None) };
+        let (mut sheet, path) = if let [only] = files {
+            (Sheet::open(only, &source.keys)?, only.clone())
+        } else {
+            let pattern = folder.join(format!("{name}-*.parquet"));
+            (Sheet::open_shards(files, &pattern, &source.keys)?, pattern)
+        };
+        sheet.notes.extend(splits.unused().iter().map(|name| format!("the split {name} is not read")));
+        Ok(Some(Self { path, name: name.to_owned(), sheet }))
+    }
 }
 
 /// The tables of a source, read and not yet fitted to a schema.
@@ -80,66 +102,6 @@ pub(super) fn columns(schema: &Schema) -> Result<&TableSchema, DataError> {
     }
 }
 
-/// Files of a folder that are tables by their ending. Parquet files beside others are copies of them.
-pub(crate) fn files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
-    let is_table = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
-        path.is_file() && !name.starts_with(['.', '~']) && ENDINGS.contains(&ending)
-    };
-    let tables = folder::entries(folder)?.into_iter().filter(is_table);
-    let (parquet, others): (Vec<_>, Vec<_>) = tables.partition(|path| is_parquet(path));
-    Ok(if others.is_empty() { parquet } else { others })
-}
-
-/// Tells whether a file is called like one in Parquet.
-pub(crate) fn is_parquet(path: &Path) -> bool {
-    path.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("parquet"))
-}
-
-fn stem(path: &Path) -> String {
-    path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-/// Name of a file as that of a split: `Train.csv.gz` and `train-00000-of-00002.parquet` are called `train`.
-pub(crate) fn split_name(path: &Path) -> String {
-    let name = stem(Path::new(&stem(path))).to_lowercase();
-    match name.split('-').collect::<Vec<_>>()[..] {
-        [split, _, "of", ..] => split.to_owned(),
-        _ => name,
-    }
-}
-
-/// Tables of a folder with the name of their client: one for each, or a folder of them for each.
-fn clients(folder: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
-    let here = files(folder)?;
-    refuse_divided(folder, &here)?;
-    if !here.is_empty() {
-        return Ok(here.into_iter().map(|path| (stem(&path), path)).collect());
-    }
-    let (names, mut all) = (folder::folders(folder)?, Vec::new());
-    refuse_divided(folder, &names.iter().map(|name| folder.join(name)).collect::<Vec<_>>())?;
-    for name in names {
-        let own = files(&folder.join(&name))?;
-        refuse_divided(&folder.join(&name), &own)?;
-        all.extend(own.into_iter().map(|path| (name.clone(), path)));
-    }
-    Ok(all)
-}
-
-/// Refuses `train` beside a held-out table or folder where each is a client's: both would be trained on.
-fn refuse_divided(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError> {
-    let names: Vec<String> = parts.iter().map(|part| split_name(part)).collect();
-    let held_out = names.iter().find(|name| folder::HELD_OUT.contains(&name.as_str()));
-    let (Some(held_out), true) = (held_out, names.iter().any(|name| name == "train")) else {
-        return Ok(());
-    };
-    let problem = format!("`train` and `{held_out}` where the tables of clients are");
-    let expected = "nothing but these two in the folder of the whole data set (a worker's file names them `path` and \
-                    `test`), or of several clients `train/CLIENT.csv` and `test/CLIENT.csv`";
-    Err(DataError::malformed(folder, problem, expected))
-}
-
 impl<'a> Tables<'a> {
     /// Reads what is trained on.
     pub(crate) fn open(source: &'a TableSource) -> Result<Self, DataError> {
@@ -152,6 +114,9 @@ impl<'a> Tables<'a> {
     }
 
     fn read(source: &'a TableSource, path: &Path, held_out: bool) -> Result<Self, DataError> {
+        if let Some(table) = Table::of_split(source, path, held_out)? {
+            return Ok(Self { source, all: vec![table], held_out });
+        }
         let files = if path.is_dir() { clients(path)? } else { vec![(stem(path), path.to_owned())] };
         if files.is_empty() {
             return Err(DataError::missing(path, format!("a table (.{})", ENDINGS.join(", ."))));

@@ -11,6 +11,7 @@ mod dates;
 mod fit;
 mod label;
 mod layout;
+mod listing;
 mod load;
 mod origin;
 mod packed;
@@ -33,7 +34,8 @@ pub use score::{NewRows, Scored};
 pub use sheet::Sheet;
 pub use spec::Predicts;
 
-pub(crate) use load::{ENDINGS, Rows, Tables, files, is_parquet, split_name};
+pub(crate) use listing::{ENDINGS, SplitTables, files, is_parquet};
+pub(crate) use load::{Rows, Tables};
 pub(crate) use tabs::is_table;
 pub(crate) use text::decode;
 
@@ -116,7 +118,7 @@ impl TableKeys {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Written")]
 pub struct TableSource {
-    /// The file, or a folder with a table for each natural client.
+    /// The file, or a folder with a table for each natural client or with those of each split.
     pub path: PathBuf,
     /// The table that is held out; default: every tenth row of `path`, which training then leaves out.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -26,23 +26,72 @@ pub(super) fn is_parquet(bytes: &[u8]) -> bool {
     bytes.starts_with(b"PAR1\x15")
 }
 
-/// The names of the columns, and then the rows.
-pub(super) fn text(bytes: Vec<u8>, keys: &TableKeys) -> Result<String, Refusal> {
-    let packed = bytes.len() as u64;
-    let file =
-        guarded(|| SerializedFileReader::new(Bytes::from(bytes))).unwrap_or_else(gave_up).map_err(broken)?;
-    let metadata = file.metadata().file_metadata();
-    let width = metadata.schema_descr().num_columns();
-    if width > COLUMNS_MAX {
-        return Err(too_wide(width));
+/// Files that hold the rows of one table, in their order.
+#[derive(Default)]
+pub(super) struct TableShards {
+    files: Vec<SerializedFileReader<Bytes>>,
+    /// Bytes of all files, and of their cells at least.
+    packed: u64,
+    size: u64,
+}
+
+impl TableShards {
+    /// Adds the content of a file.
+    pub(super) fn add(&mut self, bytes: Vec<u8>) -> Result<(), Refusal> {
+        self.packed += bytes.len() as u64;
+        let opened = guarded(|| SerializedFileReader::new(Bytes::from(bytes)));
+        let file = opened.unwrap_or_else(gave_up).map_err(broken)?;
+        let width = file.metadata().file_metadata().schema_descr().num_columns();
+        if width > COLUMNS_MAX {
+            return Err(too_wide(width));
+        }
+        if self.files.first().is_some_and(|first| !names(first).eq(names(&file))) {
+            return Err(Refusal::new("header", "has other columns than the first file of its split"));
+        }
+        let groups = file.metadata().row_groups().iter();
+        // A cell takes two bytes at least.
+        let sizes = groups
+            .map(|group| group.total_byte_size().max(group.num_rows().saturating_mul(2 * width as i64)));
+        self.size = self.size.saturating_add(sizes.fold(0, i64::saturating_add).unsigned_abs());
+        self.files.push(file);
+        check(self.packed, self.size)
     }
-    let groups = file.metadata().row_groups().iter();
-    // A cell takes two bytes at least.
-    let sizes =
-        groups.map(|group| group.total_byte_size().max(group.num_rows().saturating_mul(2 * width as i64)));
-    check(packed, sizes.fold(0, i64::saturating_add).unsigned_abs())?;
-    let read = |commas| guarded(|| rows(&file, packed, commas)).unwrap_or_else(|| gave_up().map_err(broken));
-    Lines::read(keys, read)?.text()
+
+    /// The names of the columns, and then the rows.
+    pub(super) fn text(&self, keys: &TableKeys) -> Result<String, Refusal> {
+        let read = |commas| guarded(|| self.rows(commas)).unwrap_or_else(|| gave_up().map_err(broken));
+        Lines::read(keys, read)?.text()
+    }
+
+    fn rows(&self, commas: bool) -> Result<Lines, Refusal> {
+        let is_kept = |name: &str| !name.starts_with(INDEX);
+        let mut lines = Lines::new(commas);
+        for (at, name) in
+            (0..).zip(self.files.iter().take(1).flat_map(names)).filter(|(_, name)| is_kept(name))
+        {
+            lines.put(0, at, &Data::String(name.to_owned()));
+        }
+        let mut numbers = 1..;
+        for file in &self.files {
+            for (row, number) in file.get_row_iter(None).map_err(broken)?.zip(&mut numbers) {
+                let cells = (0..).zip(columns(file)).zip(row.map_err(broken)?.into_columns());
+                for ((at, column), (_, field)) in cells.filter(|((_, column), _)| is_kept(column.name())) {
+                    lines.put(number, at, &cell(field, column));
+                }
+                check(self.packed, lines.bytes())?;
+            }
+        }
+        lines.end();
+        Ok(lines)
+    }
+}
+
+fn columns(file: &SerializedFileReader<Bytes>) -> &[TypePtr] {
+    file.metadata().file_metadata().schema().get_fields()
+}
+
+fn names(file: &SerializedFileReader<Bytes>) -> impl Iterator<Item = &str> {
+    columns(file).iter().map(|column| column.name())
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
@@ -55,24 +104,6 @@ fn check(packed: u64, size: u64) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::new("size", "becomes too large when unpacked: save the table as CSV"))
-}
-
-fn rows(file: &SerializedFileReader<Bytes>, packed: u64, commas: bool) -> Result<Lines, Refusal> {
-    let columns = file.metadata().file_metadata().schema().get_fields();
-    let is_kept = |column: &TypePtr| !column.name().starts_with(INDEX);
-    let mut lines = Lines::new(commas);
-    for (at, column) in (0..).zip(columns).filter(|(_, column)| is_kept(column)) {
-        lines.put(0, at, &Data::String(column.name().to_owned()));
-    }
-    for (number, row) in (1..).zip(file.get_row_iter(None).map_err(broken)?) {
-        let cells = (0..).zip(columns).zip(row.map_err(broken)?.into_columns());
-        for ((at, column), (_, field)) in cells.filter(|((_, column), _)| is_kept(column)) {
-            lines.put(number, at, &cell(field, column));
-        }
-        check(packed, lines.bytes())?;
-    }
-    lines.end();
-    Ok(lines)
 }
 
 fn cell(field: Field, column: &TypePtr) -> Data {

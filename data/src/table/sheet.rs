@@ -5,14 +5,14 @@ use super::{
     cell::Mark,
     layout::{self, Layout},
     packed::word_of,
-    parquet,
+    parquet::{self, TableShards},
     parts::{TextParts, TextSource},
     rows::{self, Clue, Evidence, RawColumn, Rows},
     text::{self, TextFile},
 };
 use crate::DataError;
 use spec::schema::fold_name;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Cells of a table by column, and what was assumed to read them.
 #[derive(Debug)]
@@ -41,22 +41,38 @@ impl Sheet {
         Self::read(text::whole(path)?, keys).map_err(DataError::table(path))
     }
 
+    /// Reads Parquet files as one table, which messages call `name`.
+    pub(super) fn open_shards(files: &[PathBuf], name: &Path, keys: &TableKeys) -> Result<Self, DataError> {
+        let mut shards = TableShards::default();
+        for path in files {
+            shards.add(text::whole(path)?).map_err(DataError::table(path))?;
+        }
+        Self::of_shards(&shards, keys).map_err(DataError::table(name))
+    }
+
+    fn of_shards(shards: &TableShards, keys: &TableKeys) -> Result<Self, Refusal> {
+        // Parquet knows the names of its columns.
+        let keys = &TableKeys { header: Some(true), ..keys.clone() };
+        let text = shards.text(keys)?;
+        let sheet = Self::of(&text.as_str(), keys, true)?.expect("text is UTF-8");
+        Ok(Self { text, ..sheet })
+    }
+
     /// Reads the content of a file.
     ///
     /// # Errors
     /// Why it is no table, or which key decides what is ambiguous.
     pub fn read(bytes: Vec<u8>, keys: &TableKeys) -> Result<Self, Refusal> {
         let bytes = text::unpack(bytes)?;
-        let is_parquet = parquet::is_parquet(&bytes);
-        let is_book = is_parquet || book::is_book(&bytes);
+        if parquet::is_parquet(&bytes) {
+            let mut shards = TableShards::default();
+            shards.add(bytes)?;
+            return Self::of_shards(&shards, keys);
+        }
+        let is_book = book::is_book(&bytes);
         let marked = text::is_marked(&bytes);
-        // Parquet knows the names of its columns.
-        let keys = &TableKeys { header: is_parquet.then_some(true).or(keys.header), ..keys.clone() };
-        let (text, note) = match (is_parquet, is_book) {
-            (true, _) => (parquet::text(bytes, keys)?, None),
-            (_, true) => book::text(&bytes, keys)?,
-            _ => text::decode(bytes, keys.encoding.as_deref())?,
-        };
+        let (text, note) =
+            if is_book { book::text(&bytes, keys)? } else { text::decode(bytes, keys.encoding.as_deref())? };
         // Old Macs end lines with CR alone.
         let text = if text.contains('\n') || !text.contains('\r') { text } else { text.replace('\r', "\n") };
         let mut sheet = Self::of(&text.as_str(), keys, is_book)?.expect("text is UTF-8");

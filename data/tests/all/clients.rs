@@ -62,7 +62,7 @@ fn train_and_test_are_no_clients() {
 fn tables_that_each_client_has_divided_are_refused() {
     for names in [
         ["a/train.csv", "a/test.csv", "b/train.csv"],
-        ["train.csv", "val.csv", "test.csv"],
+        ["train.csv", "other.csv", "test.csv"],
         ["train/a.csv", "val/a.csv", "test/a.csv"],
     ] {
         let files = folder(&names.map(|name| (name, table(20))));
@@ -105,7 +105,7 @@ fn a_folder_of_classes_is_a_client() {
     draw("clinic-c/poodle", 3);
     std::fs::remove_dir_all(files.path().join("clinic-a")).unwrap();
     let refusal = load(files.path(), &DataSpec::default()).unwrap_err();
-    assert!(refusal.contains("clinic-b, clinic-c") && refusal.contains("the same classes"), "{refusal}");
+    assert!(refusal.contains("clinic-b, clinic-c") && refusal.contains("if these are clients"), "{refusal}");
 }
 
 /// A file of LEAF's with these inputs and answers of each client.

@@ -1,7 +1,7 @@
 //! Data sets as torchvision, Hugging Face, EMNIST, pandas and people lay them out: the same examples, or a message that
 //! names the cause.
 
-use data::{Both, DateOrder, Source, Split, TableKeys, detect};
+use data::{Both, DateOrder, Source, Split, TableKeys, Unscored, detect};
 use image::{GrayImage, Luma};
 use spec::{
     DataSpec,
@@ -228,6 +228,76 @@ fn a_table_in_parquet_is_the_same_as_in_text() {
             );
         }
     }
+}
+
+#[test]
+fn times_with_a_zone_have_the_same_days_in_text_and_in_parquet() {
+    let keys = TableKeys { only: vec!["seen".into()], ..TableKeys::default() };
+    let [text, parquet] = ["csv", "parquet"]
+        .map(|ending| read_with(&fixture(&format!("tables/zoned.{ending}")), &keys).unwrap());
+    assert_eq!((digests(&text), text.train.schema()), (digests(&parquet), parquet.train.schema()));
+}
+
+/// A folder with copies of tables among the fixtures, under other names.
+fn tables(files: &[(&str, &str)]) -> TempDir {
+    let folder = TempDir::new().expect("a temporary folder");
+    for (name, original) in files {
+        put(&folder.path().join(name), fs::read(fixture("tables").join(original)).expect("a fixture"));
+    }
+    folder
+}
+
+const SHARDS: [(&str, &str); 2] = [
+    ("data/train-00000-of-00002.parquet", "shard-0.parquet"),
+    ("data/train-00001-of-00002.parquet", "shard-1.parquet"),
+];
+
+#[test]
+fn shards_are_one_table() {
+    assert_eq!(digests(&read(tables(&SHARDS).path())), digests(&read(&fixture("tables/ward.csv"))));
+}
+
+#[test]
+fn of_three_splits_one_is_held_out_and_one_is_named() {
+    let due = read(tables(&[("train.csv", "ward.csv"), ("test.csv", "ward.csv")]).path());
+    let others = [
+        ("data/test-00000-of-00001.parquet", "gzip.parquet"),
+        ("data/validation-00000-of-00001.parquet", "shard-0.parquet"),
+    ];
+    let texts = ["train.csv", "test.csv", "validation.csv"].map(|name| (name, "ward.csv"));
+    for files in [&[SHARDS, others].concat()[..], &texts] {
+        let both = read(tables(files).path());
+        assert_eq!(digests(&both), digests(&due), "{files:?}");
+        assert!(both.train.line().unwrap().contains("the split validation is not read"), "{files:?}");
+    }
+}
+
+#[test]
+fn a_shard_with_other_columns_is_named() {
+    let folder = tables(&[SHARDS[0], (SHARDS[1].0, "pandas.parquet")]);
+    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    assert!(error.contains("train-00001-of-00002.parquet") && error.contains("has other columns"), "{error}");
+}
+
+#[test]
+fn clients_without_a_common_class_need_a_key() {
+    let folder = pictures("site-CLASS/CLASS/N", ["", ""]);
+    let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+    assert!(error.contains("`key = \"client\"` if these are clients"), "{error}");
+    let both =
+        read_with(folder.path(), &TableKeys { key: Some("client".into()), ..TableKeys::default() }).unwrap();
+    assert_eq!(both.train.schema().unwrap().classes(), ["bad", "good"]);
+    assert!(both.train.line().unwrap().ends_with("2 clients"), "{:?}", both.train.line());
+}
+
+#[test]
+fn images_in_parquet_are_scored_by_file_and_row() {
+    let train = read(&fixture("cat-dog")).train;
+    let new = Unscored::read(&fixture("cat-dog"), &TableKeys::default(), train.schema().unwrap(), 1).unwrap();
+    let rows = [0, 1, 8];
+    assert_eq!(new.inputs().batch(&rows, None).inputs, train.batch(&rows, None).inputs);
+    let table = String::from_utf8(new.with_columns(&[], &|_| Vec::new())).unwrap();
+    assert_eq!(table.lines().last(), Some("train-00000-of-00001.parquet#20"));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! One GPU: its context, a stream of work and the modules that were loaded into it.
 
 use super::{cache, gpus, library::CUBLAS, nvrtc};
-use cudarc::driver::{CudaContext, CudaModule, CudaStream, DriverError, result, sys};
+use cudarc::driver::{CudaContext, CudaModule, DriverError, result, sys};
 use cudarc::nvrtc::Ptx;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,9 +22,6 @@ pub enum DeviceError {
     /// The compiler refuses a kernel; its log.
     #[error("{0}")]
     Compiler(String),
-    /// A kernel that cannot be started.
-    #[error("{0}")]
-    Launch(String),
 }
 
 impl From<DriverError> for DeviceError {
@@ -35,17 +32,14 @@ impl From<DriverError> for DeviceError {
     }
 }
 
-/// A GPU that is open, with one stream: work on it is done in the order in which it is asked for.
+/// A GPU that is open.
 ///
-/// Memory is to be used on the stream that it was allocated on; what another stream shall see needs a
-/// `synchronize` between.
+/// Memory is to be used on the stream that it was allocated on; what another stream shall see needs a wait between.
 #[derive(Debug)]
 pub struct Device {
     context: Arc<CudaContext>,
-    stream: Arc<CudaStream>,
     name: String,
     capability: (u32, u32),
-    multiprocessors: u32,
     compiler: nvrtc::Compiler,
     folder: Option<PathBuf>,
     modules: Mutex<BTreeMap<String, Arc<CudaModule>>>,
@@ -63,15 +57,11 @@ impl Device {
         let context = CudaContext::new(ordinal)?;
         sleep_in_waits(&context)?;
         keep_memory(&context)?;
-        let multiprocessors =
-            context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT)?;
         own_streams(&context);
         Ok(Arc::new(Self {
-            stream: context.new_stream()?,
             context,
             name: gpu.name,
             capability: gpu.capability,
-            multiprocessors: multiprocessors.unsigned_abs(),
             compiler,
             folder,
             modules: Mutex::default(),
@@ -83,19 +73,9 @@ impl Device {
         &self.name
     }
 
-    /// The number of multiprocessors.
-    pub fn multiprocessors(&self) -> u32 {
-        self.multiprocessors
-    }
-
-    /// The context, for more streams.
+    /// The context, for streams.
     pub fn context(&self) -> &Arc<CudaContext> {
         &self.context
-    }
-
-    /// The device's own stream.
-    pub fn stream(&self) -> &Arc<CudaStream> {
-        &self.stream
     }
 
     /// The kernels of `source`, compiled for this GPU unless memory or disk has them.
@@ -116,14 +96,6 @@ impl Device {
         let module = self.context.load_module(Ptx::from_binary(code))?;
         modules.insert(key, Arc::clone(&module));
         Ok(module)
-    }
-
-    /// Waits until all that was asked of the stream is done.
-    ///
-    /// # Errors
-    /// Those of the work that was waited for.
-    pub fn synchronize(&self) -> Result<(), DeviceError> {
-        Ok(self.stream.synchronize()?)
     }
 }
 

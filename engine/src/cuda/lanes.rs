@@ -5,7 +5,7 @@ use super::feed::{Records, Resident};
 use super::lane::Lane;
 use super::placement::{Placement, Precision, Shared};
 use super::session::{Session, Task};
-use super::walk::task;
+use super::steps::task;
 use crate::{EngineError, Model, Outcome};
 use algorithms::local::{LocalPlan, StepSize};
 use algorithms::{LocalRun, Vector, axpy};

@@ -1,7 +1,7 @@
 //! GPUs: which there are, asked of a driver that may be absent, and how work gets there.
 //!
 //! The driver's library is opened when somebody asks, so that one program runs on machines with and
-//! without it, and so are NVIDIA's compiler and matrix libraries. Kernels are text (`*.cu` here), which
+//! without it, and so are NVIDIA's compiler and matrix libraries. Kernels are text (in `kernels`), which
 //! [`Device::module`] compiles for the GPU that it finds and keeps on disk.
 //!
 //! Models are written once: the tape asks an operation for its device form where operands lie on a GPU.
@@ -14,12 +14,11 @@
 mod array;
 mod cache;
 mod check;
+mod descent;
 mod device;
 mod feed;
-mod gaussian;
 mod lane;
 mod lanes;
-mod launch;
 mod library;
 mod nvrtc;
 #[cfg(test)]
@@ -29,19 +28,17 @@ mod placement;
 mod product;
 mod session;
 mod staging;
+mod steps;
 mod survey;
-mod vectors;
-mod walk;
 
 pub use cache::default_folder;
 pub use check::{Finding, check};
+pub use descent::Descent;
 pub use device::{Device, DeviceError, cublas};
-pub use gaussian::Gaussian;
 pub use lanes::{Batches, DeviceJob, DeviceRun};
 pub use nvrtc::{Compiler, Source};
 pub use placement::{Choice, Placement, Precision, UnknownPlacement};
 pub use survey::Survey;
-pub use vectors::{Cuda, Vector};
 
 pub(super) use array::Array;
 pub(super) use feed::Feed;

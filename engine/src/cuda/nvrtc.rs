@@ -20,6 +20,7 @@ pub struct Source {
     pub text: &'static str,
 }
 
+#[cfg(test)]
 impl Source {
     /// The names of its kernels: what stands after `extern "C" __global__ void `, and after launch bounds if
     /// there are any.

@@ -10,7 +10,7 @@ use super::lane::{Lane, args};
 use super::lanes::Batches;
 use super::ops::loss::{Tallies, cross_entropy};
 use super::placement::Precision;
-use super::walk::Shape;
+use super::steps::Shape;
 use crate::layout::Params;
 use crate::shards::Shard;
 use crate::tape::Tape;

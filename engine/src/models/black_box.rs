@@ -25,14 +25,14 @@ struct BlackBox {
     provider: String,
     parts: Vec<Slot>,
     /// Place of each number that is added: its part, its place there, and that in an input.
-    places: Vec<Place>,
+    places: Vec<PromptEntry>,
     shape: [usize; 3],
     classes: usize,
     answers: Option<Arc<dyn Answers>>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct PromptEntry {
     part: usize,
     at: usize,
     input: usize,
@@ -63,7 +63,7 @@ pub(super) fn build(
             frame.visit(|part, at, place| {
                 // The frame has its channels last, an input first.
                 let input = place % channels * height * width + place / channels;
-                places.push(Place { part, at, input });
+                places.push(PromptEntry { part, at, input });
             });
             frame.register(zeros, layout).to_vec()
         }
@@ -73,7 +73,7 @@ pub(super) fn build(
             }
             let pixels = (0..channels * height * width).map(|input| {
                 let (y, x) = (input / width % height, input % width);
-                Place { part: 0, at: y * size / height * size + x * size / width, input }
+                PromptEntry { part: 0, at: y * size / height * size + x * size / width, input }
             });
             places.extend(pixels);
             vec![layout.tensor("prompt.grid", &[1, 1, size, size], zeros)]
@@ -95,7 +95,7 @@ impl Network for BlackBox {
         }
         let mut inputs = shard.dense.to_vec();
         for image in inputs.chunks_exact_mut(self.shape.iter().product()) {
-            for Place { part, at, input } in &self.places {
+            for PromptEntry { part, at, input } in &self.places {
                 image[*input] += parts[*part].values()[*at];
             }
         }

@@ -146,7 +146,7 @@ fn hypercubes(nodes: &[usize], factors: &[usize]) -> Vec<Round> {
 }
 
 /// One digit of n in base k + 1: `blocks` blocks of `size` nodes, a power of k + 1.
-struct Part {
+struct Digit {
     nodes: Vec<usize>,
     size: usize,
     /// `H` over the whole part, and over all its blocks at once.
@@ -156,7 +156,7 @@ struct Part {
     done: usize,
 }
 
-impl Part {
+impl Digit {
     fn new(range: Range<usize>, size: usize, k: usize) -> Self {
         let nodes: Vec<usize> = range.collect();
         // A digit times a power of k + 1, and such a power: both have small factors.
@@ -176,14 +176,14 @@ impl Part {
     }
 }
 
-fn parts(n: usize, k: usize) -> Vec<Part> {
+fn parts(n: usize, k: usize) -> Vec<Digit> {
     let mut parts = Vec::new();
     let mut size = (k + 1).pow(n.checked_ilog(k + 1).unwrap_or(0));
     let mut start = 0;
     while start < n {
         let end = start + (n - start) / size * size;
         if end > start {
-            parts.push(Part::new(start..end, size, k));
+            parts.push(Digit::new(start..end, size, k));
         }
         (start, size) = (end, size / (k + 1));
     }
@@ -210,7 +210,7 @@ fn simple(n: usize, k: usize) -> Vec<Round> {
 }
 
 /// A round in which part `giver` gives to all smaller parts, and the parts before it average within.
-fn giving(parts: &mut [Part], giver: usize, k: usize) -> Round {
+fn giving(parts: &mut [Digit], giver: usize, k: usize) -> Round {
     let mut round = Vec::new();
     let last = parts.len() - 1;
     if let Some(part) = parts.get(giver) {

@@ -7,7 +7,7 @@ use gossip::{
     predict::{
         Forecast, Pilot, consensus_distance, kappa, rounds_to, rounds_until_loss_diverges, topology_factor,
     },
-    report::{Mode, Plan, Report},
+    report::{MixingSetup, Mode, Report},
     seed::Stream,
     sketch::sketch,
 };
@@ -62,7 +62,7 @@ fn rounds_are_the_published_ones() {
 
 #[test]
 fn the_example_of_the_design_comes_out() {
-    let plan = Plan { smoothness: Some(5.0), ..Plan::new(Mode::Push) };
+    let plan = MixingSetup { smoothness: Some(5.0), ..MixingSetup::new(Mode::Push) };
     let report = Report::new(&plain("one-peer-exponential", 16), plan);
     assert!(report.accepted() && report.findings.is_empty(), "{report}");
     assert_eq!((report.rounds_to_1e3, report.safe_step), (Some(4), Some(0.4)));
@@ -79,11 +79,11 @@ fn the_example_of_the_design_comes_out() {
 
 #[test]
 fn doubling_tells_rings_from_exponential_graphs() {
-    let doubling = |kind| Report::new(&plain(kind, 64), Plan::new(Mode::Push)).doubling.unwrap();
+    let doubling = |kind| Report::new(&plain(kind, 64), MixingSetup::new(Mode::Push)).doubling.unwrap();
     for (kind, want) in [("ring", 3.3), ("star", 1.5), ("static-exponential", 0.83), ("full", 0.70)] {
         near(doubling(kind), want, 0.08);
     }
-    let squares = |n| Report::new(&plain("torus", n), Plan::new(Mode::Push)).topology_factor.unwrap();
+    let squares = |n| Report::new(&plain("torus", n), MixingSetup::new(Mode::Push)).topology_factor.unwrap();
     near((squares(256) / squares(64)).sqrt(), 1.5, 0.05);
 }
 
@@ -92,21 +92,23 @@ fn each_fault_has_its_finding() {
     let given =
         |edges: serde_json::Value, n| schedule("edges", json!({"edges": edges, "weights": "given"}), n);
     let report = |schedule: &Schedule, plan| Report::new(schedule, plan);
-    let push = || Plan::new(Mode::Push);
+    let push = || MixingSetup::new(Mode::Push);
     let split = report(&given(json!([[0, 1, 0.5], [1, 0, 0.5], [1, 2, 0.2]]), 3), push());
     assert!(codes(&split).contains(&"E1") && !split.accepted() && split.to_string().contains("[0, 1], [2]"));
     let circle = report(&given(json!([[0, 1, 1.0], [1, 0, 1.0]]), 2), push());
     assert!(codes(&circle).contains(&"E2") && circle.kappa.is_none() && circle.rounds_to_1e3.is_none());
-    assert!(codes(&report(&plain("directed-ring", 4), Plan::new(Mode::Symmetric))).contains(&"E3"));
-    let slow = report(&plain("ring", 32), Plan { rounds: Some(100), ..Plan::new(Mode::Symmetric) });
+    assert!(codes(&report(&plain("directed-ring", 4), MixingSetup::new(Mode::Symmetric))).contains(&"E3"));
+    let slow =
+        report(&plain("ring", 32), MixingSetup { rounds: Some(100), ..MixingSetup::new(Mode::Symmetric) });
     assert_eq!(codes(&slow), ["W1", "W2"]);
     assert!(slow.findings[0].text.contains("repeats = 179"), "{slow}");
     let chain = report(&plain("reset-chain", 8), push());
     assert!(codes(&chain).contains(&"W3"));
-    let bold = report(&plain("reset-chain", 4), Plan { step: Some(1.0), smoothness: Some(1.0), ..push() });
+    let bold =
+        report(&plain("reset-chain", 4), MixingSetup { step: Some(1.0), smoothness: Some(1.0), ..push() });
     assert!(bold.findings.iter().any(|finding| finding.text.contains("above the safe 0.818")), "{bold}");
     assert!(codes(&report(&plain("hypercube", 16), push())).contains(&"W4"));
-    let lossy = Plan { loss: 0.1, ledger: false, step: Some(0.02), smoothness: Some(2.0), ..push() };
+    let lossy = MixingSetup { loss: 0.1, ledger: false, step: Some(0.02), smoothness: Some(2.0), ..push() };
     assert!(codes(&report(&plain("static-exponential", 8), lossy)).contains(&"W5"));
     let odd = report(&plain("one-peer-exponential", 12), push());
     assert!(odd.findings.iter().any(|finding| finding.code == "W6" && finding.text.contains("in 5 rounds")));
@@ -114,8 +116,9 @@ fn each_fault_has_its_finding() {
 
 #[test]
 fn repeated_mixing_counts_in_every_line() {
-    let once = Report::new(&plain("ring", 16), Plan::new(Mode::Symmetric));
-    let four = Report::new(&plain("ring", 16), Plan { repeats: 4, ..Plan::new(Mode::Symmetric) });
+    let once = Report::new(&plain("ring", 16), MixingSetup::new(Mode::Symmetric));
+    let four =
+        Report::new(&plain("ring", 16), MixingSetup { repeats: 4, ..MixingSetup::new(Mode::Symmetric) });
     near(four.lambda_round, once.lambda_round.powi(4), 1e-12);
     assert_eq!((once.bytes.per_parameter, four.bytes.per_parameter), (8.0, 32.0));
 }

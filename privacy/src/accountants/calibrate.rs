@@ -1,5 +1,7 @@
 //! Calibration: from a budget to the noise or the number of rounds, with whichever accountant is best.
 
+#[allow(deprecated, reason = "programs that use it")]
+pub use crate::renamed::CalibrationPlan as Plan;
 use std::num::NonZeroU64;
 
 use super::report::{self, Accountant};
@@ -10,7 +12,7 @@ use crate::{
 
 /// A run with Gaussian noise in every round.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Plan {
+pub struct GaussianRun {
     /// Unit of privacy.
     pub unit: Unit,
     /// Change to the data that must not be noticed.
@@ -38,7 +40,7 @@ pub enum CalibrationError {
     },
 }
 
-impl Plan {
+impl GaussianRun {
     /// The ledger of the plan with this noise.
     ///
     /// # Errors

@@ -1,10 +1,10 @@
 //! Nodes and weights for a loss: Gauss–Legendre pieces, the trapezoid rule where the integrand is
 //! analytic, atoms where the noise is discrete.
 
-use super::{Noise, Part, Points, REACH};
+use super::{Noise, Points, REACH, WeightedPair};
 use std::ops::Range;
 
-impl Part {
+impl WeightedPair {
     fn push(&self, ln_weight: f64, x: f64, points: &mut Points) {
         let (ln_q, loss) = self.at(x);
         points.push(self.share.ln() + ln_q + ln_weight, loss);

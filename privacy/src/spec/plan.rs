@@ -31,7 +31,7 @@ pub struct RunFacts {
 
 /// A run's privacy in numbers.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
+pub struct NoisePlan {
     /// Noise over the norm of a contribution, of all that a round releases together.
     pub noise_multiplier: NoiseMultiplier,
     /// Noise of the update alone: more, if an adaptive norm or metrics are paid for from the same budget.
@@ -85,7 +85,7 @@ impl PrivacySpec {
     ///
     /// # Errors
     /// If the combination is not covered, a modulus is too small for it, or no noise keeps to the ε.
-    pub fn plan(&self, facts: RunFacts) -> Result<Plan, PlanError> {
+    pub fn plan(&self, facts: RunFacts) -> Result<NoisePlan, PlanError> {
         let grid = Grid::new(self.clip_norm, facts.parameters)?;
         let noise_multiplier = match self.noise {
             Noise::Multiplier(multiplier) => multiplier,
@@ -110,7 +110,7 @@ impl PrivacySpec {
         let shares = self.shares(noise_multiplier, facts).map(Shares::checked).transpose()?;
         let strategy = (self.mechanism == MechanismKind::DpFtrl).then(|| self.correlation(facts));
         let own = self.own(noise_multiplier, facts);
-        Ok(Plan {
+        Ok(NoisePlan {
             noise_multiplier,
             update_noise,
             grid,

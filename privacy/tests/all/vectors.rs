@@ -294,10 +294,10 @@ fn concentrated_privacy() {
 
 #[test]
 fn calibration() {
-    use privacy::{Unit, accountants::calibrate::Plan};
+    use privacy::{Unit, accountants::calibrate::GaussianRun};
     for case in cases(&["calibrate_poisson_gaussian"]) {
         let budget = Budget::new(number(&case, "eps"), number(&case, "delta")).unwrap();
-        let plan = Plan {
+        let plan = GaussianRun {
             unit: Unit::Client,
             adjacency: Adjacency::AddRemove,
             sampling: poisson(number(&case, "q")),

@@ -3,8 +3,8 @@
 
 use super::{
     Line, Notice, Outcome, Peer,
-    book::RoundLog,
     fleet::{Finished, Fleet, Memory, Work},
+    round_log::RoundLog,
 };
 use crate::{
     snapshot::{self, Pace},

@@ -11,10 +11,10 @@
 //! time, nothing else takes any, and nothing is lost. With the topology, the seed and the shares of real peers
 //! called `worker-1`, `worker-2`, … that wait for each other (`barrier = "synchronous"`) the models are theirs.
 
-mod book;
 mod drive;
 mod fleet;
 mod line;
+mod round_log;
 
 pub use drive::run;
 pub use line::Line;

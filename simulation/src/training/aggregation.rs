@@ -1,7 +1,7 @@
 //! Updates on their way to the means of a round or version: folded as they come, spooled for a combiner that must see
 //! all of them, or buffered in a run without rounds.
 
-use super::{SimulationError, flow::Buffer};
+use super::{SimulationError, asynchronous::Buffer};
 use algorithms::{
     Algorithm, Vector, Vectors,
     fold::{Accumulator, UploadFacts, accumulators_of, drain_into, fold_into},

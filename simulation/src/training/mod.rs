@@ -18,12 +18,12 @@
 
 mod absent;
 mod aggregation;
+mod asynchronous;
 mod best;
 mod client_thread;
 mod clients_at_end;
 mod commit;
 mod error;
-mod flow;
 mod job_queue;
 mod judging;
 mod liars;

@@ -20,7 +20,7 @@ use agenda::{Agenda, Awaited};
 use algorithms::{MODEL, Vector, own::ServerStep};
 use coordinator::{
     asynchrony,
-    machine::{Action, End, Event, Findings, Machine, Ongoing, Phase, Rules, Token},
+    machine::{Action, AsyncState, End, Event, Findings, Machine, Phase, Rules, Token},
 };
 use proto::{event::RunEvent, spec::RunSpec, v1::Phase as Doing};
 use std::{
@@ -350,7 +350,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         let opened =
             if let Action::Commit { opened_at, .. } = &action { *opened_at } else { self.agenda.now };
         let mut told = None;
-        if let Some((rules, Ongoing { tasks, buffer })) = &flow {
+        if let Some((rules, AsyncState { tasks, buffer })) = &flow {
             self.server.aggregation.close_buffer(rules, buffer, &self.server.vectors[MODEL]);
             told = Some(asynchrony(
                 buffer,

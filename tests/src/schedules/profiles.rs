@@ -1,7 +1,7 @@
 //! Kinds of schedules by name: which faults a run is under. A profile, an algorithm and a seed name a
 //! run, so that a failure can be replayed by one line.
 
-use crate::schedules::{Faults, Millis, Promise, Schedule, Vice};
+use crate::schedules::{Faults, Millis, NoiseSetting, Schedule, Vice};
 use algorithms::{seed, staleness::Staleness};
 use proto::spec::AsyncSpec;
 
@@ -99,7 +99,7 @@ pub const PROFILES: &[Profile] = &[
     Profile {
         name: "private",
         about: "clipped sums with noise, cohorts drawn in secret, a coordinator that crashes all the time",
-        make: |_, seed| Schedule { cohort: None, min_updates: 1, ..private(Promise::CENTRAL, seed) },
+        make: |_, seed| Schedule { cohort: None, min_updates: 1, ..private(NoiseSetting::CENTRAL, seed) },
     },
     Profile {
         name: "restored",
@@ -115,7 +115,7 @@ pub const PROFILES: &[Profile] = &[
         name: "shares",
         about: "noise that workers add together, workers and coordinator that crash all the time",
         make: |_, seed| {
-            let base = Schedule { cohort: None, min_updates: 3, ..hurried(Promise::SHARED, seed) };
+            let base = Schedule { cohort: None, min_updates: 3, ..hurried(NoiseSetting::SHARED, seed) };
             // Every other pair with deadlines at which few have arrived.
             if seed / 2 % 2 == 0 { base } else { Schedule { deadline_s: 3, rejoin_s: 2, ..base } }
         },
@@ -123,7 +123,7 @@ pub const PROFILES: &[Profile] = &[
     Profile {
         name: "ledgers",
         about: "noise of each worker by itself, which pays from its own ledger, under the same",
-        make: |_, seed| hurried(Promise::LOCAL, seed),
+        make: |_, seed| hurried(NoiseSetting::LOCAL, seed),
     },
     Profile {
         name: "buffered",
@@ -157,7 +157,7 @@ fn with(algorithm: &str, seed: u64, faults: Faults) -> Schedule {
 }
 
 /// One of these mechanisms, under a coordinator that crashes all the time.
-fn private(promises: &[Promise], seed: u64) -> Schedule {
+fn private(promises: &[NoiseSetting], seed: u64) -> Schedule {
     let faults = Faults { coordinator_crashes: 6.0, store_failures: 1.5, ..HOSTILE };
     let promise = promises[seed as usize % promises.len()];
     Schedule { private: Some(promise), evaluate_every: 0, ..with("fedavg", seed, faults) }
@@ -165,7 +165,7 @@ fn private(promises: &[Promise], seed: u64) -> Schedule {
 
 /// A run whose noise belongs to a sum: one whose noise belongs to a round cannot go on from a copy.
 fn restored(_: &str, seed: u64) -> Schedule {
-    let base = Schedule { cohort: None, min_updates: 1, ..private(Promise::CENTRAL, seed) };
+    let base = Schedule { cohort: None, min_updates: 1, ..private(NoiseSetting::CENTRAL, seed) };
     // Workers that know of what is missing greet in any order; a crash on top may hide a part of it.
     let faults = Faults { coordinator_crashes: 0.0, restores: 4.0, ..base.faults };
     Schedule { faults, ..base }
@@ -178,14 +178,14 @@ fn correlated(_: &str, seed: u64) -> Schedule {
         min_updates: 1,
         min_workers: 2,
         workers: 12,
-        ..private(Promise::CORRELATED, seed)
+        ..private(NoiseSetting::CORRELATED, seed)
     };
     // A tree is paid for one round of a worker.
-    if base.private == Some(Promise::Tree) { Schedule { rounds: 4, ..base } } else { base }
+    if base.private == Some(NoiseSetting::Tree) { Schedule { rounds: 4, ..base } } else { base }
 }
 
 /// Workers that crash as often, and whose disks are full at times.
-fn hurried(promises: &[Promise], seed: u64) -> Schedule {
+fn hurried(promises: &[NoiseSetting], seed: u64) -> Schedule {
     let base = private(promises, seed);
     let faults = Faults { worker_crashes: 4.0, full_disks: 0.5, ..base.faults };
     Schedule { faults, ..base }

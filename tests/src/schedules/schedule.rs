@@ -1,6 +1,6 @@
 //! A run and its faults: everything that a run is a function of.
 
-use crate::schedules::{Faults, Millis, Mutation, Promise, Vice};
+use crate::schedules::{Faults, Millis, Mutation, NoiseSetting, Vice};
 use algorithms::Params;
 use proto::spec::{AsyncSpec, RunSpec, SpecError};
 
@@ -69,7 +69,7 @@ pub struct Schedule {
     /// Rules of a run without rounds; `None`: the run has rounds.
     pub asynchronous: Option<AsyncSpec>,
     /// Mechanism of a private run; `None`: it promises nothing.
-    pub private: Option<Promise>,
+    pub private: Option<NoiseSetting>,
     /// Largest difference between two trainings of the same round.
     pub noise: f32,
     /// Faults of the run.
@@ -163,14 +163,14 @@ impl Schedule {
         }
         if let Some(promise) = self.private {
             spec["privacy"] = promise.section();
-            if !Promise::LOCAL.contains(&promise) {
+            if !NoiseSetting::LOCAL.contains(&promise) {
                 spec["cohort"]["population"] = self.workers.into();
             }
-            if promise == Promise::Steps {
+            if promise == NoiseSetting::Steps {
                 // Nobody makes it: the toy data have no records, and vectors have the schedule's length.
                 spec["model"] = serde_json::json!({ "kind": "linear" });
             }
-            if Promise::SHARED.contains(&promise) {
+            if NoiseSetting::SHARED.contains(&promise) {
                 spec["vetting"]["max_norm"] = serde_json::Value::Null;
             }
         }

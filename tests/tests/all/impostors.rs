@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::{net::TcpListener, time::sleep};
 use tonic::{Code, Status};
-use worker::peer::{Ended, Lane};
+use worker::peer::{ConnectionKind, Ended};
 
 const RUN: &str = "name='impostors'\nmode='decentralised'\nrounds=60\nseed=5\n[model]\nkind='flat'\n\
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\
@@ -129,10 +129,10 @@ async fn nobody_speaks_in_the_name_of_another_peer() {
         assert!(member.live && member.reachable, "{member:?}");
     }
     // And who answers at a forged address is not taken for whom it was said to be.
-    let mut wrong = liar.asker.0.client_of("b", &a.address.to_string(), Lane::Small).unwrap();
+    let mut wrong = liar.asker.0.client_of("b", &a.address.to_string(), ConnectionKind::Small).unwrap();
     let status = wrong.peer_status(v1::PeerStatusRequest {}).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
-    let mut right = liar.asker.0.client_of("a", &a.address.to_string(), Lane::Small).unwrap();
+    let mut right = liar.asker.0.client_of("a", &a.address.to_string(), ConnectionKind::Small).unwrap();
     right.peer_status(v1::PeerStatusRequest {}).await.unwrap();
 
     for peer in [a, b] {

@@ -6,7 +6,7 @@ use super::{
     context::PeerContext,
     failure_detector::FailureDetector,
     log_limiter::LogLimiter,
-    net::Lane,
+    net::ConnectionKind,
     serve::{Ask, Input},
 };
 use gossip::machine::{Machine, MachineError, Member, Membership};
@@ -154,7 +154,8 @@ impl Bootstrap<'_> {
     pub(super) async fn ask(&self, name: &str, address: &SocketAddr, me: Member) -> Option<v1::MeetReply> {
         let request =
             v1::MeetRequest { run: self.context.shared.run.to_vec(), member: Some(peers::member(me)) };
-        let mut client = self.context.net.client_of(name, &address.to_string(), Lane::Small).ok()?;
+        let mut client =
+            self.context.net.client_of(name, &address.to_string(), ConnectionKind::Small).ok()?;
         match timeout(CALL, client.meet(request)).await.ok()? {
             Ok(reply) => Some(reply.into_inner()),
             Err(status) => {
@@ -181,7 +182,8 @@ impl Bootstrap<'_> {
 
     /// A peer's model.
     async fn model(&self, name: &str, address: &SocketAddr) -> Option<Vec<f32>> {
-        let mut client = self.context.net.client_of(name, &address.to_string(), Lane::Vectors).ok()?;
+        let mut client =
+            self.context.net.client_of(name, &address.to_string(), ConnectionKind::Vectors).ok()?;
         let request = v1::ModelRequest { digest: Vec::new(), offset: 0 };
         let mut stream = timeout(CALL, client.model(request)).await.ok()?.ok()?.into_inner();
         let mut next = async || timeout(STALL, stream.message()).await.ok()?.ok()?;

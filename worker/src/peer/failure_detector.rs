@@ -7,7 +7,7 @@
 //! there; who is evicted is the membership's business.
 
 use super::{
-    net::{Lane, Net},
+    net::{ConnectionKind, Net},
     sender_check::{OwnAddresses, Refused},
 };
 use anyhow::Context;
@@ -166,7 +166,7 @@ impl Socket for Open {
             datagram: message.serialize_to_vec(),
         };
         // Whoever answers there: the name that belongs to the address is not known here.
-        let Ok(mut client) = self.net.client(&to.to_string(), Lane::Small) else { return Ok(()) };
+        let Ok(mut client) = self.net.client(&to.to_string(), ConnectionKind::Small) else { return Ok(()) };
         // Nobody hears of its loss, as with any datagram.
         tokio::spawn(async move { drop(timeout(LOST, client.rumour(request)).await) });
         Ok(())

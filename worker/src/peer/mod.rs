@@ -41,7 +41,7 @@ mod work;
 
 pub use config::Config;
 pub use form::Form;
-pub use net::{Lane, Net, NetError};
+pub use net::{ConnectionKind, Net, NetError};
 pub use node::Ended;
 pub use own_round::OwnRound;
 pub use peer_round::{PeerRound, answer, difference_seed};

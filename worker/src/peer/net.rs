@@ -21,7 +21,7 @@ const KEPT: usize = 4_096;
 
 /// Purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub enum ConnectionKind {
     /// Small messages.
     Small,
     /// Vectors.
@@ -40,7 +40,7 @@ pub enum NetError {
 }
 
 /// Address, purpose, and the name that the other end must show.
-type Key = (String, Lane, Option<String>);
+type Key = (String, ConnectionKind, Option<String>);
 
 /// Connections to peers, opened when they are first used.
 #[derive(Debug, Clone)]
@@ -71,7 +71,7 @@ impl Net {
     ///
     /// # Errors
     /// If that is no address.
-    pub fn client(&self, address: &str, lane: Lane) -> Result<PeersClient<PacedChannel>, NetError> {
+    pub fn client(&self, address: &str, lane: ConnectionKind) -> Result<PeersClient<PacedChannel>, NetError> {
         self.open(self.connector.clone(), (address.to_owned(), lane, None))
     }
 
@@ -84,7 +84,7 @@ impl Net {
         &self,
         name: &str,
         address: &str,
-        lane: Lane,
+        lane: ConnectionKind,
     ) -> Result<PeersClient<PacedChannel>, NetError> {
         let connector = self.connector.clone().to(Role::Peer, name);
         self.open(connector, (address.to_owned(), lane, Some(name.to_owned())))
@@ -100,8 +100,8 @@ impl Net {
         let mut endpoint = endpoint
             .connect_timeout(CONNECT)
             .http2_keep_alive_interval(limits::SILENCE)
-            .keep_alive_timeout(if lane == Lane::Vectors { limits::PONG } else { limits::SILENCE });
-        if lane == Lane::Vectors {
+            .keep_alive_timeout(if lane == ConnectionKind::Vectors { limits::PONG } else { limits::SILENCE });
+        if lane == ConnectionKind::Vectors {
             endpoint = endpoint
                 .initial_stream_window_size(limits::WINDOW_BYTES)
                 .initial_connection_window_size(limits::WINDOW_BYTES);

@@ -5,7 +5,7 @@
 use super::{
     form::words,
     log_limiter::LogLimiter,
-    net::{Lane, Net},
+    net::{ConnectionKind, Net},
     serve::Shared as About,
 };
 use bytes::Bytes;
@@ -227,7 +227,9 @@ impl Outbox {
 async fn tell(line: Line, mut queue: mpsc::Receiver<v1::TellRequest>) {
     while let Some(request) = queue.recv().await {
         let address = line.place.borrow().clone();
-        let Ok(mut client) = line.net.client_of(&line.name, &address, Lane::Small) else { continue };
+        let Ok(mut client) = line.net.client_of(&line.name, &address, ConnectionKind::Small) else {
+            continue;
+        };
         let began = Instant::now();
         let reply = timeout(CALL, client.tell(request)).await;
         line.silence.note(began, matches!(&reply, Ok(reply) if reply.as_ref().err().is_none_or(answered)));
@@ -341,7 +343,7 @@ async fn attempt_one(line: &Line, envelope: &Envelope<f32>) -> Result<u64, Faile
         });
     let first = stream::iter([v1::HandRequest { body: Some(Hand::Header(header)) }]);
     let address = line.place.borrow().clone();
-    let client = line.net.client_of(&line.name, &address, Lane::Vectors);
+    let client = line.net.client_of(&line.name, &address, ConnectionKind::Vectors);
     let mut client = client.map_err(|error| error.to_string())?;
     let call = timeout(CALL, client.hand(first.chain(vector))).await.map_err(|_| "no answer".to_owned())?;
     let mut replies = call.map_err(|status| told(&status))?.into_inner();

@@ -13,7 +13,7 @@ use crate::{
     ledger::{Ledgers, Payment},
 };
 use privacy::{
-    Gate, Journal, Plan, PrivacySpec,
+    Gate, Journal, NoisePlan, PrivacySpec,
     accountants::report,
     sampler::{Kind, Sampler, shards},
 };
@@ -25,7 +25,7 @@ use training::draw_key;
 #[derive(Debug)]
 pub(super) struct PeerPrivacy {
     spec: PrivacySpec,
-    plan: Plan,
+    plan: NoisePlan,
     sampler: Sampler,
     run: String,
     dataset: String,

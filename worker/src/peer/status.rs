@@ -84,6 +84,7 @@ impl Description {
             tensors: tensors.clone(),
             schema: notes.remove("schema").unwrap_or_default(),
             network: notes.remove("network").unwrap_or_default(),
+            sequence: notes.remove("sequence").unwrap_or_default(),
             ..v1::ExportHeader::default()
         }
     }

@@ -1,17 +1,11 @@
-//! Exact Gaussian noise on a GPU: the CPU's integers, and how many a second.
+//! Exact Gaussian noise on sums, which a private run draws on the CPU also where it trains on a GPU.
 
-use super::{Args, failed, median};
-use crate::{
-    exit::{Code, Failure},
-    output, table,
-};
-use engine::{
-    cuda::{Cuda, Device, DeviceError, Gaussian},
-    vectors::VectorKernels,
-};
+use super::{Args, median};
+use crate::{exit::Failure, output, table};
 use privacy::sampler::{Key, Kind, ReleaseKey, SHARD, Sampler, shards};
+use rayon::{ThreadPool, prelude::*};
 use serde_json::json;
-use std::{num::NonZeroU64, sync::Arc, time::Instant};
+use std::{num::NonZeroU64, time::Instant};
 
 const TWO: NonZeroU64 = NonZeroU64::MIN.saturating_add(1);
 /// Laws, and binary logarithms of variances.
@@ -19,68 +13,64 @@ const LAWS: [(Kind, u32); 4] =
     [(Kind::Discrete, 4), (Kind::Discrete, 20), (Kind::Rounded, 20), (Kind::Discrete, 40)];
 
 /// Checks, measures and prints.
-pub(super) fn measure(args: &Args, device: &Arc<Device>) -> Result<(), Failure> {
-    let kernels = Cuda::new(Arc::clone(device)).map_err(failed)?;
+pub(super) fn measure(args: &Args, pool: &ThreadPool) -> Result<(), Failure> {
     // A key that everybody knows: these numbers protect nobody.
     let key = Key::new([1; 32]).release(1);
-    let (mut rows, mut unequal) = (Vec::new(), Vec::new());
+    let parameters = args.parameters.get();
+    let mut sums = vec![0; parameters as usize];
+    let mut rows = Vec::new();
     for (kind, exponent) in LAWS {
         let variance = TWO.saturating_pow(exponent);
-        let sampler =
-            Sampler::new(kind, variance).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
-        let gaussian = Gaussian::new(device, &sampler).map_err(failed)?;
+        let sampler = Sampler::new(kind, variance).map_err(Failure::internal)?;
         let name = format!("{kind:?}, variance 2^{exponent}").to_lowercase();
-        let equal = agrees(&kernels, &gaussian, &sampler, &key).map_err(failed)?;
-        let seconds = seconds(args, &kernels, &gaussian, &key).map_err(failed)?;
-        let (parameters, rate) = (args.parameters.get(), args.parameters.get() as f64 / seconds);
+        let equal = pool.install(|| is_that_of_one_thread(&sampler, &key));
+        let timed = |_| {
+            let began = Instant::now();
+            pool.install(|| add(&sampler, &key, &mut sums));
+            began.elapsed().as_secs_f64()
+        };
+        let seconds = median(&mut (0..=args.repeats).map(timed).skip(1).collect::<Vec<_>>());
+        let rate = parameters as f64 / seconds;
         if args.json {
             output::line(json!({
-                "noise": name, "variance": variance, "device": device.name(), "parameters": parameters,
+                "noise": name, "variance": variance, "device": args.cpu_name(), "parameters": parameters,
                 "seconds": seconds, "per_second": rate, "equal": equal,
             }))?;
         }
-        let cells = [format!("{:.3}", seconds * 1e3), format!("{:.2}", rate / 1e9)];
-        rows.push([vec![name.clone()], cells.to_vec(), vec![equal.to_string()]].concat());
         if !equal {
-            unequal.push(name);
+            return Err(Failure::internal(format!("noise depends on the number of threads: {name}")));
         }
+        rows.push(vec![name, format!("{:.3}", seconds * 1e3), format!("{:.2}", rate / 1e9)]);
     }
-    if !args.json {
-        output::line(table::table(&["exact noise", "ms", "milliards a second", "the CPU's"], &rows))?;
-    }
-    if unequal.is_empty() {
+    if args.json {
         return Ok(());
     }
-    let message = format!("noise that is not the CPU's: {}", unequal.join("; "));
-    Err(Failure::new(Code::Failed, message))
+    output::line(table::table(&["exact noise on the CPU", "ms", "milliards a second"], &rows))
 }
 
-/// Whether three shards and a bit get the integers that the CPU draws.
-fn agrees(
-    kernels: &Cuda,
-    gaussian: &Gaussian,
-    sampler: &Sampler,
-    key: &ReleaseKey,
-) -> Result<bool, DeviceError> {
-    let mut want: Vec<i64> = (0..3 * SHARD as i64 + 77).collect();
-    let mut sums = kernels.put(&want)?;
-    gaussian.add(&mut sums, key, 2, 3)?;
-    for (shard, sum) in shards(&mut want) {
-        key.noise_shard(sampler, 2, shard, sum, 3);
-    }
-    Ok(kernels.get::<i64>(&sums)? == want)
+fn add(sampler: &Sampler, key: &ReleaseKey, sums: &mut [i64]) {
+    let all: Vec<_> = shards(sums).collect();
+    all.into_par_iter().for_each(|(shard, sum)| key.noise_shard(sampler, 0, shard, sum, 1));
 }
 
-/// Median of one call.
-fn seconds(args: &Args, kernels: &Cuda, gaussian: &Gaussian, key: &ReleaseKey) -> Result<f64, DeviceError> {
-    let mut sums = kernels.put(&vec![0_i64; args.parameters.get() as usize])?;
-    let mut seconds = Vec::new();
-    for vector in 0..=u32::from(args.repeats) {
-        kernels.wait()?;
-        let began = Instant::now();
-        gaussian.add(&mut sums, key, vector, 1)?;
-        kernels.wait()?;
-        seconds.push(began.elapsed().as_secs_f64());
+/// Tells whether three shards and a bit get the integers that one thread draws.
+fn is_that_of_one_thread(sampler: &Sampler, key: &ReleaseKey) -> bool {
+    let mut alone = vec![0; 3 * SHARD + 77];
+    let mut together = alone.clone();
+    shards(&mut alone).for_each(|(shard, sum)| key.noise_shard(sampler, 0, shard, sum, 1));
+    add(sampler, key, &mut together);
+    alone == together
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_law_is_measured_on_several_threads() {
+        let parameters = "1k".parse().unwrap();
+        let args =
+            Args { parameters, device: super::super::DeviceChoice::Cpu, threads: 3, repeats: 1, json: true };
+        measure(&args, &rayon::ThreadPoolBuilder::new().num_threads(3).build().unwrap()).unwrap();
     }
-    Ok(median(&mut seconds[1..]))
 }

@@ -60,7 +60,7 @@ pub(super) fn head(header: &ExportHeader, digest: Digest) -> Result<Vec<u8>, Mod
     let average = Some(header.average.clone()).filter(|name| !name.is_empty());
     metadata.extend(average.map(|name| ("average", name)));
     metadata.extend(header.round.map(|round| ("round", round.to_string())));
-    let notes = [("schema", &header.schema), ("network", &header.network)];
+    let notes = [("schema", &header.schema), ("network", &header.network), ("sequence", &header.sequence)];
     metadata.extend(
         notes.into_iter().filter(|(_, text)| !text.is_empty()).map(|(key, text)| (key, text.clone())),
     );

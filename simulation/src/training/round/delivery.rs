@@ -1,7 +1,9 @@
 //! An update arrives: vetted as the service vets it, then folded, kept or buffered.
 
 use super::agenda::Awaited;
-use crate::training::{SimulationError, client_index, client_thread::Update, flow::kept, server::Server};
+use crate::training::{
+    SimulationError, asynchronous::kept, client_index, client_thread::Update, server::Server,
+};
 use coordinator::{
     machine::{Decision, Event, Facts, Machine, Millis, Refusal},
     vet_local,

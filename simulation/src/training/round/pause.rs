@@ -11,9 +11,9 @@ use crate::{
     training::{
         Setup, SimulationError,
         absent::Absent,
+        asynchronous::Buffer,
         client_index, client_name,
         client_thread::Order,
-        flow::Buffer,
         job_queue::Key,
         server::{STATE, Server},
     },

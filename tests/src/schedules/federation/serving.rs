@@ -9,14 +9,14 @@ use super::{
     releases::Releases,
     store::Store,
     uploads::{Call, Uploads},
-    versions::Seen,
+    versions::AsyncUpdates,
     world::World,
 };
 use crate::schedules::{Millis, Mutation, invariants};
 use algorithms::MODEL;
 use coordinator::{
     closing::digests,
-    machine::{Action, End, Event, Machine, Ongoing, Phase, Rules, Token},
+    machine::{Action, AsyncState, End, Event, Machine, Phase, Rules, Token},
     store::{RunRecord, Stored, missing},
 };
 use proto::event::RunEvent;
@@ -51,7 +51,7 @@ pub(super) struct Coordinator {
     pub(super) record: RunRecord,
     pub(super) process: Process,
     pub(super) releases: Releases,
-    pub(super) seen: Seen,
+    pub(super) seen: AsyncUpdates,
 }
 
 impl Coordinator {
@@ -61,7 +61,7 @@ impl Coordinator {
         let mut record = RunRecord {
             vectors: digests(&server),
             length: dimension as u64,
-            ongoing: spec.asynchronous.map(|_| Ongoing::default()),
+            ongoing: spec.asynchronous.map(|_| AsyncState::default()),
             ..RunRecord::accepted(1, spec.clone())
         };
         let mut rules = Rules::from(spec);
@@ -78,7 +78,7 @@ impl Coordinator {
             record,
             process: Process::default(),
             releases,
-            seen: Seen::default(),
+            seen: AsyncUpdates::default(),
         }
     }
 

@@ -14,14 +14,14 @@ use std::sync::Arc;
 
 /// Updates of a run without rounds, over all lives of the coordinator.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct AsyncUpdates {
     /// Updates of committed versions.
     counted: invariants::Counted,
     /// Updates whose workers were told that they count.
     told: invariants::Counted,
 }
 
-impl Seen {
+impl AsyncUpdates {
     /// The disk has a version that is made of this buffer.
     pub(super) fn count(&mut self, buffer: &[Buffered]) {
         self.counted.extend(buffer.iter().map(|one| (one.worker.clone(), one.version)));
@@ -54,7 +54,7 @@ pub(super) struct Version<'a> {
 
 impl Version<'_> {
     /// The mean of the buffer.
-    pub(super) fn mean(mut self, world: &mut World, seen: &Seen) -> Vectors {
+    pub(super) fn mean(mut self, world: &mut World, seen: &AsyncUpdates) -> Vectors {
         let most = self.rules.max_staleness();
         world.require("counted", invariants::counted(self.number, &self.buffer, &seen.counted, most));
         if world.has(Mutation::FreshWeight) {

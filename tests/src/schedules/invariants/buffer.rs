@@ -1,7 +1,7 @@
 //! Without rounds: an update is counted once in a whole run, is as old as it is said to be, and whoever was
 //! told that its update counts is told the truth.
 
-use coordinator::machine::{Buffered, Ongoing};
+use coordinator::machine::{AsyncState, Buffered};
 use std::collections::BTreeSet;
 
 /// Updates by worker and the version that they were trained on.
@@ -32,7 +32,7 @@ pub fn counted(round: u64, buffer: &[Buffered], before: &Counted, max_staleness:
 ///
 /// # Errors
 /// If it is in neither.
-pub fn told(worker: &str, version: u64, counted: &Counted, disk: &Ongoing) -> Result<(), String> {
+pub fn told(worker: &str, version: u64, counted: &Counted, disk: &AsyncState) -> Result<(), String> {
     let in_buffer = disk.buffer.iter().any(|one| one.worker == worker && one.version == version);
     if in_buffer || counted.contains(&(worker.to_owned(), version)) {
         return Ok(());

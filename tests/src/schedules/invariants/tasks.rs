@@ -1,7 +1,7 @@
 //! Without rounds, too: no wait without an end, and no more models on the disk than somebody needs.
 
 use crate::schedules::Millis;
-use coordinator::machine::{Ongoing, Phase, Token};
+use coordinator::machine::{AsyncState, Phase, Token};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The machine of a run without rounds stands in `phase` of version `round`; `timers` are those that will go
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub fn tasks(
     phase: &Phase,
     round: u64,
-    ongoing: &Ongoing,
+    ongoing: &AsyncState,
     timers: &BTreeSet<(Millis, Token)>,
     said: bool,
 ) -> Result<(), String> {
@@ -41,7 +41,7 @@ pub fn tasks(
 /// If a model is kept that nobody needs, or one is missing.
 pub fn versions<D: Copy>(
     versions: &BTreeMap<u64, D>,
-    ongoing: &Ongoing,
+    ongoing: &AsyncState,
     here: impl Fn(D) -> bool,
 ) -> Result<(), String> {
     let buffered = ongoing.buffer.iter().map(|one| one.version);

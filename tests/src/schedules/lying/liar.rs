@@ -86,7 +86,7 @@ struct Upload {
 
 /// A set of uploads that the coordinator would like to open.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub(super) struct WantedSum {
     pub(super) circle: usize,
     /// Uploads by the member's index.
     pub(super) uploads: BTreeMap<usize, usize>,
@@ -234,19 +234,19 @@ impl Liar {
     }
 
     /// A set of these uploads, of which each member has at most one.
-    pub(super) fn plan(&self, circle: usize, uploads: &[usize]) -> Plan {
+    pub(super) fn plan(&self, circle: usize, uploads: &[usize]) -> WantedSum {
         let place = |at: &usize| Some((self.circles[circle].index(&self.uploads[*at].from)?, *at));
-        Plan { circle, uploads: uploads.iter().filter_map(place).collect(), votes: BTreeMap::new() }
+        WantedSum { circle, uploads: uploads.iter().filter_map(place).collect(), votes: BTreeMap::new() }
     }
 
-    fn salts(&self, plan: &Plan) -> BTreeMap<usize, Salt> {
+    fn salts(&self, plan: &WantedSum) -> BTreeMap<usize, Salt> {
         let circle = &self.circles[plan.circle];
         let salt = |at: usize| read(circle, &self.uploads[at].masked).receipt().salt;
         plan.uploads.iter().map(|(index, at)| (*index, salt(*at))).collect()
     }
 
     /// Asks a worker for its vote. Those on the coordinator's side vote for everything.
-    pub(super) fn ask_for_a_vote(&mut self, worker: usize, plan: &mut Plan) {
+    pub(super) fn ask_for_a_vote(&mut self, worker: usize, plan: &mut WantedSum) {
         let (salts, circle) = (self.salts(plan), &self.circles[plan.circle]);
         for friend in &self.friends {
             let number = friend.index(circle).and_then(|index| number(circle, index));
@@ -262,7 +262,7 @@ impl Liar {
     }
 
     /// Asks a worker for its shares: with the votes that there are, then with forged ones in the place of others.
-    pub(super) fn ask_for_shares(&mut self, worker: usize, plan: &Plan) {
+    pub(super) fn ask_for_shares(&mut self, worker: usize, plan: &WantedSum) {
         let (circle, uploads) = (&self.circles[plan.circle], &self.uploads);
         let asked = &mut self.workers[worker];
         let Some(number) = circle.index(&asked.name).and_then(|index| number(circle, index)) else { return };
@@ -292,7 +292,7 @@ impl Liar {
     }
 
     /// Asks all workers for their votes, then for their shares.
-    pub(super) fn open(&mut self, plan: &mut Plan) {
+    pub(super) fn open(&mut self, plan: &mut WantedSum) {
         for worker in 0..self.workers.len() {
             self.ask_for_a_vote(worker, plan);
         }

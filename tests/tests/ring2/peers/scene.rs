@@ -18,7 +18,7 @@ use std::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
-use worker::peer::{Config, Lane, Net, PeerEnvironment};
+use worker::peer::{Config, ConnectionKind, Net, PeerEnvironment};
 
 const PORT: u16 = 7079;
 /// Hosts run so long before the network moves again.
@@ -359,7 +359,7 @@ async fn operate(
     let bundle = Bundle::load(&identity)?.ok_or("an operator has a certificate")?;
     let net = Net::new(&bundle, Arc::new(Cable))?;
     while let Some(address) = asked.lock().await.recv().await {
-        let mut client = net.client(&address.to_string(), Lane::Small)?;
+        let mut client = net.client(&address.to_string(), ConnectionKind::Small)?;
         while client.leave_run(v1::LeaveRunRequest {}).await.is_err() {
             tokio::time::sleep(Duration::from_millis(300)).await;
         }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 /// A mechanism, with what else it is released with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Promise {
+pub enum NoiseSetting {
     /// Rounded Gaussian noise on the sum of a cohort that is drawn in secret.
     Central,
     /// Discrete Gaussian noise on it.
@@ -29,7 +29,7 @@ pub enum Promise {
     Steps,
 }
 
-impl Promise {
+impl NoiseSetting {
     /// The coordinator adds noise of its own to each round.
     pub const CENTRAL: &[Self] = &[Self::Central, Self::Adaptive, Self::Discrete];
     /// The coordinator adds noise that is correlated over the rounds.

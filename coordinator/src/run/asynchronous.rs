@@ -8,8 +8,8 @@
 
 use super::{RunContext, Shared, aggregate::fold_by, commit::Job, payload::Payload, uploads::RETRY};
 use crate::{
-    health::Part,
-    machine::{Buffered, Ongoing},
+    health::Component,
+    machine::{AsyncState, Buffered},
     store::{Blobs, RunRecord, StoreError},
 };
 use algorithms::{
@@ -35,7 +35,7 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// The updates in the buffer of a run; `None` if it has rounds.
-    pub(super) fn of(spec: &RunSpec, ongoing: Option<&Ongoing>, record: &RunRecord) -> Option<Self> {
+    pub(super) fn of(spec: &RunSpec, ongoing: Option<&AsyncState>, record: &RunRecord) -> Option<Self> {
         let (rules, updates) = (spec.asynchronous?, ongoing?.buffer.clone());
         let base = |one: &Buffered| Some((one.version, record.model_of(one.version)?));
         Some(Self { rules, bases: updates.iter().filter_map(base).collect(), updates })
@@ -93,12 +93,12 @@ pub(super) async fn put_durably<V: Send + 'static>(
         loop {
             match put(store.blobs(), &received) {
                 Ok(digest) => {
-                    health.works(Part::Store);
+                    health.works(Component::Store);
                     return Some((received, digest));
                 }
                 Err(error) => {
                     tracing::error!(%error, "an update cannot be kept; trying again in {RETRY:?}");
-                    health.failed(Part::Store, &error.to_string());
+                    health.failed(Component::Store, &error.to_string());
                 }
             }
             std::thread::sleep(RETRY);

@@ -1,5 +1,5 @@
 //! Runs without rounds: the updates of the open version are in memory, each with the model that it was
-//! trained on. What the coordinator does from its disk (`coordinator::run::flow`).
+//! trained on. What the coordinator does from its disk (`coordinator::run::asynchronous`).
 //!
 //! Where such a simulation stands is one file of its own (`round/pause.rs`).
 

@@ -75,7 +75,7 @@ impl Story {
     fn confirm(&mut self, now: Millis) -> Vec<Action> {
         let round = self.machine.round();
         let ongoing = self.machine.ongoing().unwrap().clone();
-        self.disk.ongoing = Ongoing { buffer: Vec::new(), ..ongoing };
+        self.disk.ongoing = AsyncState { buffer: Vec::new(), ..ongoing };
         self.disk.committed = self.machine.committed().clone();
         self.disk.round = round + 1;
         self.at(now, Event::Committed { round, digest: DIGEST })
@@ -294,7 +294,7 @@ fn pause_keeps_the_buffer_and_resume_goes_on() {
     assert_eq!((story.machine.phase(), story.tasks().len()), (&Phase::Paused, 0));
     story.at(11, Event::Command(Command::Cancel));
     assert_eq!(story.log.last(), Some(&Action::End(End::Cancelled)));
-    assert_eq!(story.machine.ongoing(), Some(&Ongoing::default()));
+    assert_eq!(story.machine.ongoing(), Some(&AsyncState::default()));
 }
 
 #[test]
