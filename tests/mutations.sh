@@ -73,6 +73,8 @@ mutant "a round is closed without those it counted" coordinator/src/closing.rs \
 mutant "a round is closed without its newcomers" coordinator/src/closing.rs \
     's/server, means, &closing.facts\);/server, means, &RoundFacts { population: closing.facts.population_before, ..closing.facts });/' \
     'invariant: "balance"'
+mutant "a client's round keeps the state that it began with" training/src/outgoing.rs \
+    's/payload: upload.clone\(\), read: upload, next \}/payload: upload.clone(), read: upload, next: state.clone() }/' 'invariant: "balance"'
 mutant "a committed buffer is counted again" coordinator/src/store/record.rs \
     's/if committed \{/if false {/' 'invariant: "(counted|versions)"'
 mutant "a deadline is not armed again" $machine/attempts.rs \

@@ -9,9 +9,11 @@ use crate::{
 };
 use serde::Serialize;
 use std::{
+    fs::File,
     io,
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
+    process::{Command, Stdio},
 };
 
 /// Life of the certificates in seconds: longer than anybody watches a demo.
@@ -25,7 +27,7 @@ pub(crate) fn name(index: usize) -> String {
 /// Different addresses at which nobody listens.
 ///
 /// # Errors
-/// Panics if the operating system has no free port.
+/// If the operating system has no free port.
 pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
     // Held together, so that they differ.
     let held = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<io::Result<Vec<_>>>()?;
@@ -39,6 +41,17 @@ pub(crate) fn authority(folder: &Path) -> Result<PathBuf, Failure> {
         ca::make(&dir, "demo", "demo", LIFE_S, LIFE_S)?;
     }
     Ok(dir)
+}
+
+/// Makes a call of this program that of the daemon `kind`, which writes to `log`. It stops when its input is closed,
+/// which the kernel does when the parent dies, whatever the cause.
+///
+/// # Errors
+/// If the log cannot be shared by output and errors.
+pub fn daemon(mut program: Command, kind: &str, config: &Path, log: File) -> io::Result<Command> {
+    program.args([kind, "--until-stdin-closes", "--config"]).arg(config);
+    program.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
+    Ok(program)
 }
 
 /// Starts `starling KIND`; its configuration stays in the folder, and its log in `logs`. A token does not.
@@ -56,9 +69,15 @@ pub(crate) fn start(
     let config = toml::to_string(config)
         .map_err(|error| Failure::internal(format!("cannot write a configuration: {error}")))?;
     output::write_file(&file, true, &[config.as_bytes()])?;
-    let args = [&[kind, "--config", text_of(&file)?], more].concat();
-    let secret = token.map(|token| ("STARLING__TOKEN", token));
-    Process::start(name, &args, secret, &logs.join(format!("{name}.log")))
+    let log = logs.join(format!("{name}.log"));
+    let start = || {
+        let mut command = daemon(Command::new(std::env::current_exe()?), kind, &file, File::create(&log)?)?;
+        command.args(more).envs(token.map(|token| ("STARLING__TOKEN", token)));
+        Process::start(name, command, &log)
+    };
+    start().map_err(|error| {
+        Failure::internal(format!("cannot start {name} with its log {}: {error}", log.display()))
+    })
 }
 
 /// A path as an argument.

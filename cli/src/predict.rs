@@ -18,6 +18,8 @@ use std::path::PathBuf;
 
 /// Column of what is predicted.
 const PREDICTION: &str = "prediction";
+/// Longest window that a run can have.
+const SEQUENCE_MAX: u32 = 65_536;
 
 /// Scores new rows, images or lines of a text with a trained model.
 ///
@@ -41,8 +43,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Characters that a model of text sees [default: `data.sequence` of its run, as its file has it; else 80]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
-    sequence: Option<u16>,
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SEQUENCE_MAX)))]
+    sequence: Option<u32>,
     #[command(flatten)]
     reading: Reading,
     #[command(flatten)]
@@ -73,9 +75,9 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     };
     let schema = schema_of(path, &bytes)?.unwrap_or_else(|| TextSchema::plain().into());
     let network: ModelSpec = serde_json::from_str(network).map_err(|error| damaged(&error))?;
-    let noted =
-        notes.get("sequence").map(|text| text.parse::<u16>()).transpose().map_err(|error| damaged(&error))?;
-    let sequence = args.sequence.or(noted).map_or(DataSpec::default().sequence, usize::from);
+    let noted = notes.get("sequence").and_then(|text| text.parse().ok());
+    let noted = noted.filter(|sequence| (1..=SEQUENCE_MAX).contains(sequence));
+    let sequence = args.sequence.or(noted).map_or(DataSpec::default().sequence, |sequence| sequence as usize);
     let rows = Unscored::read(&args.data, &args.reading.keys()?, &schema, sequence)
         .map_err(|error| Failure::new(Code::Data, error))?;
     if let Some(line) = rows.inputs().line() {

@@ -3,9 +3,8 @@
 use crate::exit::{Code, Failure};
 pub(crate) use page::process::{available_memory, cpu_seconds, open_files, peak_memory, resident_memory};
 use std::{
-    fs::File,
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::ExitStatus,
     time::Duration,
 };
 use tokio::process::{Child, ChildStdin, Command};
@@ -26,31 +25,10 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts this same program with `args` and, in its environment, `secret`; its output goes to `log`.
-    pub(crate) fn start(
-        name: &str,
-        args: &[&str],
-        secret: Option<(&str, &str)>,
-        log: &Path,
-    ) -> Result<Self, Failure> {
-        let cannot = |what: &str, error: std::io::Error| {
-            Failure::new(Code::Internal, format!("cannot start {name}: {what}: {error}"))
-        };
-        let program = std::env::current_exe().map_err(|e| cannot("which program this is", e))?;
-        let out = File::create(log).map_err(|e| cannot(&log.display().to_string(), e))?;
-        let err = out.try_clone().map_err(|e| cannot(&log.display().to_string(), e))?;
-        let mut child = Command::new(&program)
-            .args(args)
-            .arg("--until-stdin-closes")
-            .envs(secret)
-            .stdin(Stdio::piped())
-            .stdout(out)
-            .stderr(err)
-            // Ctrl-C is for the parent, which stops its children in order.
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|e| cannot(&program.display().to_string(), e))?;
+    /// Starts a command whose output goes to `log`.
+    pub(crate) fn start(name: &str, command: std::process::Command, log: &Path) -> std::io::Result<Self> {
+        // Ctrl-C is for the parent, which stops its children in order.
+        let mut child = Command::from(command).process_group(0).kill_on_drop(true).spawn()?;
         let lifeline = child.stdin.take();
         Ok(Self { name: name.to_owned(), log: log.to_owned(), child, _lifeline: lifeline })
     }

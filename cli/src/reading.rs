@@ -7,7 +7,8 @@ use data::TableKeys;
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Reading {
     /// Decides how a table is read, as the keys of a worker's [data.NAME] do: label=ill, decimal=, or key=hospital
-    /// (a column that names the client of each row); of a text encoding=windows-1251
+    /// (a column that names the client of each row); of a text encoding=windows-1251; of images in A/B/*
+    /// key=none (A is the class) or key=client (B is)
     #[arg(long = "read", value_name = "KEY=VALUE")]
     keys: Vec<String>,
 }

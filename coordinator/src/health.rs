@@ -47,45 +47,48 @@ impl Health {
         Self { serving: watch::Sender::new(true), trouble: Arc::default(), store_errors: Arc::default() }
     }
 
-    /// A part failed.
-    pub(crate) fn failed(&self, part: Component, error: &str) {
-        if part == Component::Store {
+    /// A component failed.
+    pub(crate) fn failed(&self, component: Component, error: &str) {
+        if component == Component::Store {
             self.store_errors.fetch_add(1, Ordering::Relaxed);
         }
         let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        if trouble.insert(part, error.to_owned()).as_deref() != Some(error) {
-            tracing::error!(error, "{} failed: not serving", part.label());
+        if trouble.insert(component, error.to_owned()).as_deref() != Some(error) {
+            tracing::error!(error, "{} failed: not serving", component.label());
         }
         self.serving.send_if_modified(|serving| std::mem::replace(serving, false));
     }
 
-    /// A part has yet to begin its work.
-    pub(crate) fn waits_for(&self, part: Component, why: &str) {
-        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).insert(part, why.to_owned());
+    /// A component has yet to begin its work.
+    pub(crate) fn waits_for(&self, component: Component, why: &str) {
+        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).insert(component, why.to_owned());
         self.serving.send_replace(false);
     }
 
-    /// A part works (again).
-    pub(crate) fn works(&self, part: Component) {
+    /// A component works (again).
+    pub(crate) fn works(&self, component: Component) {
         let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        if trouble.remove(&part).is_none() {
+        if trouble.remove(&component).is_none() {
             return;
         }
-        tracing::info!("{} works", part.label());
+        tracing::info!("{} works", component.label());
         if trouble.is_empty() {
             self.serving.send_if_modified(|serving| !std::mem::replace(serving, true));
         }
     }
 
-    /// Tells whether a part works.
-    pub(crate) fn is_working(&self, part: Component) -> bool {
-        !self.trouble.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&part)
+    /// Tells whether a component works.
+    pub(crate) fn is_working(&self, component: Component) -> bool {
+        !self.trouble.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&component)
     }
 
     /// Tells whether everything works, and what does not.
     pub(crate) fn told(&self) -> (bool, Vec<String>) {
         let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        let told = trouble.iter().map(|(part, error)| format!("{} failed: {error}", part.label())).collect();
+        let told = trouble
+            .iter()
+            .map(|(component, error)| format!("{} failed: {error}", component.label()))
+            .collect();
         (trouble.is_empty(), told)
     }
 

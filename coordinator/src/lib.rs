@@ -41,7 +41,7 @@ pub use run::{
     aggregate::{fold, fold_vector},
     asynchronous::asynchrony,
     combine::{centre_name, keep_centres},
-    masked::{MaskedUploads, Misfit, unmask},
+    masked::{MaskedUploads, Misfit, UnfitUpdate, unmask},
 };
 pub use serve::{ServeError, serve, serve_relay, serve_with_page};
 pub use spool::{Spool, SpoolError};

@@ -3,7 +3,7 @@
 use crate::{
     Clock, Config, ModelHost, PageError,
     access::{
-        Access, GuardLayer,
+        Access, AccessLayer,
         audit::{Action, Note},
     },
     disk,
@@ -240,7 +240,7 @@ async fn serve_until(
     }
     let incoming = incoming(listener, Arc::clone(&access), stop.clone());
     let closing = stop.clone();
-    let serving = router(&service, GuardLayer(access))?
+    let serving = router(&service, AccessLayer(access))?
         .add_service(health_service)
         .serve_with_incoming_shutdown(incoming, async move { closing.cancelled().await });
     tokio::pin!(serving);
@@ -308,8 +308,8 @@ async fn open(dir: &Path) -> Result<Store, ServeError> {
 /// Every service of ours behind the guard.
 fn router(
     service: &Service,
-    guard: GuardLayer,
-) -> Result<Router<Stack<GuardLayer, LayerIdentity>>, ServeError> {
+    guard: AccessLayer,
+) -> Result<Router<Stack<AccessLayer, LayerIdentity>>, ServeError> {
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
         .build_v1()

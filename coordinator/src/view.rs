@@ -232,7 +232,7 @@ fn members(machine: &Machine, progress: &BTreeMap<String, String>) -> impl Itera
 
 /// A worker's progress, and without rounds the version that it trains.
 fn on_version(machine: &Machine, worker: &str, progress: &str) -> String {
-    match machine.ongoing().and_then(|ongoing| ongoing.tasks.get(worker)) {
+    match machine.async_state().and_then(|async_state| async_state.tasks.get(worker)) {
         Some(version) if progress.is_empty() => format!("version {version}"),
         Some(version) => format!("version {version}, {progress}"),
         None => progress.to_owned(),
@@ -241,7 +241,7 @@ fn on_version(machine: &Machine, worker: &str, progress: &str) -> String {
 
 /// Updates that wait for a version in a run without rounds; their workers may train on.
 fn buffered(machine: &Machine) -> impl Iterator<Item = v1::CohortMember> {
-    let buffer = machine.ongoing().map(|ongoing| ongoing.buffer.as_slice()).unwrap_or_default();
+    let buffer = machine.async_state().map(|async_state| async_state.buffer.as_slice()).unwrap_or_default();
     buffer.iter().map(|update| v1::CohortMember {
         worker: update.worker.clone(),
         state: "buffered".to_owned(),

@@ -16,6 +16,9 @@ use super::table::{NewRows, Scored, TableKeys, guard, is_parquet};
 use super::text::Text;
 use super::{DataError, DataInfo, folder, limit};
 
+/// Levels of folders in which Hugging Face keeps Parquet files, as in `default/train`.
+const PARQUET_DEPTH: usize = 2;
+
 /// Data that a model is to score.
 #[derive(Debug)]
 pub enum Unscored {
@@ -94,6 +97,16 @@ impl Encoded for Files {
     }
 }
 
+/// Parquet files in a folder, and so many levels below it.
+fn parquet_files(folder: &Path, depth: usize) -> Result<Vec<PathBuf>, DataError> {
+    let mut files: Vec<PathBuf> =
+        folder::entries(folder)?.into_iter().filter(|file| is_parquet(file)).collect();
+    for name in if depth > 0 { folder::folders(folder)? } else { Vec::new() } {
+        files.extend(parquet_files(&folder.join(name), depth - 1)?);
+    }
+    Ok(files)
+}
+
 impl NewImages {
     fn read(path: &Path, schema: &ImageSchema) -> Result<Self, DataError> {
         let shown = |file: &Path| {
@@ -103,11 +116,12 @@ impl NewImages {
         let mut files =
             if path.is_dir() { folder::images(path, &mut BTreeMap::new())? } else { vec![path.to_owned()] };
         files.sort_by_key(|file| file.parent() != Some(path));
-        if files.is_empty() {
-            // Hugging Face keeps the files of a data set in `data`.
-            let folders = [path.to_owned(), path.join("data")];
-            let entries = folders.iter().flat_map(|folder| folder::entries(folder).unwrap_or_default());
-            files.extend(entries.filter(|file| is_parquet(file)));
+        if path.is_dir() {
+            let shards = parquet_files(path, PARQUET_DEPTH)?;
+            // A data set's page may show some of its images.
+            if files.is_empty() || Parquet::default().has_images(&shards) {
+                files = shards;
+            }
         }
         match files.first().map(|file| is_parquet(file)) {
             None => Err(DataError::missing(path, "an image")),

@@ -193,9 +193,12 @@ fn metrics_line(metrics: &Metrics) -> String {
         parts.push("best so far".to_owned());
     }
     parts.push(count(metrics.participants, "update"));
-    if let Some(flow) = &metrics.asynchronous {
-        let (mean, most) = (flow.mean_staleness, flow.max_staleness);
-        parts.push(format!("staleness {mean:.1} (at most {most}), {:.2} updates/s", flow.updates_per_s));
+    if let Some(asynchronous) = &metrics.asynchronous {
+        let (mean, most) = (asynchronous.mean_staleness, asynchronous.max_staleness);
+        parts.push(format!(
+            "staleness {mean:.1} (at most {most}), {:.2} updates/s",
+            asynchronous.updates_per_s
+        ));
     }
     if metrics.rejected > 0 {
         parts.push(format!("{} rejected", metrics.rejected));

@@ -137,28 +137,27 @@ impl Leaving<'_> {
     /// If the model does not suit the data.
     pub fn knowledge(&self, w: &[f32], held_out: &Dataset) -> Result<Knowledge, SimulationError> {
         let own = self.shares.of(self.client);
-        let mut others = (0, 0);
+        let mut others = Hits::default();
         for client in (0..self.shares.clients()).filter(|client| *client != self.client) {
-            let (correct, predictions) = self.hits(w, &self.shares.of(client))?;
-            others = (others.0 + correct, others.1 + predictions);
+            let Hits { correct, predictions } = self.hits(w, &self.shares.of(client))?;
+            others.add(correct, predictions);
         }
         let mut scored = self.losses(w, &own, true)?;
         scored.extend(self.losses(w, held_out, false)?);
         Ok(Knowledge {
-            held_out: share(self.hits(w, held_out)?),
-            others: share(others),
-            client: share(self.hits(w, &own)?),
+            held_out: self.hits(w, held_out)?.accuracy(),
+            others: others.accuracy(),
+            client: self.hits(w, &own)?.accuracy(),
             membership: auc(&mut scored),
         })
     }
 
-    /// Right predictions, and all.
-    fn hits(&self, w: &[f32], data: &Dataset) -> Result<(u64, u64), SimulationError> {
-        let mut total = (0, 0);
+    fn hits(&self, w: &[f32], data: &Dataset) -> Result<Hits, SimulationError> {
+        let mut total = Hits::default();
         for start in (0..data.len()).step_by(BATCH) {
             let batch: Vec<usize> = (start..data.len().min(start + BATCH)).collect();
             let found = self.model.evaluate(w, &data.batch(&batch, None)).map_err(|error| failed(&error))?;
-            total = (total.0 + found.correct, total.1 + found.predictions);
+            total.add(found.correct, found.predictions);
         }
         Ok(total)
     }
@@ -179,8 +178,22 @@ fn spread(count: usize, most: usize) -> impl Iterator<Item = usize> {
     (0..chosen).map(move |at| at * count / chosen)
 }
 
-fn share(hits: (u64, u64)) -> Option<f64> {
-    (hits.1 > 0).then(|| hits.0 as f64 / hits.1 as f64)
+/// Right predictions, and all.
+#[derive(Default)]
+struct Hits {
+    correct: u64,
+    predictions: u64,
+}
+
+impl Hits {
+    fn add(&mut self, correct: u64, predictions: u64) {
+        self.correct += correct;
+        self.predictions += predictions;
+    }
+
+    fn accuracy(&self) -> Option<f64> {
+        (self.predictions > 0).then(|| self.correct as f64 / self.predictions as f64)
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use super::{ShareMaker, TrainError, steps::StepNoise};
 use algorithms::{Algorithm, Vectors};
 use privacy::{
-    ClipNorm, Event, Grid, NoisePlan as Numbers, PrivacySpec, RunFacts,
+    ClipNorm, Event, Grid, NoisePlan, PrivacySpec, RunFacts,
     sampler::{Key, Kind, ReleaseKey, SHARD, Sampler, Short},
     spec::{Clipping, MechanismKind},
 };
@@ -22,7 +22,7 @@ use std::{
 #[derive(Debug)]
 pub struct PrivacyPlan {
     spec: PrivacySpec,
-    numbers: Numbers,
+    numbers: NoisePlan,
     facts: RunFacts,
     /// Samplers by variance: a table takes longer to make than many a round.
     samplers: Mutex<BTreeMap<NonZeroU64, Arc<Sampler>>>,
@@ -54,8 +54,8 @@ impl PrivacyPlan {
         &self.spec
     }
 
-    /// Numbers that keep the promise.
-    pub fn numbers(&self) -> &Numbers {
+    /// NoisePlan that keep the promise.
+    pub fn numbers(&self) -> &NoisePlan {
         &self.numbers
     }
 

@@ -53,8 +53,14 @@ impl Asked {
         Net::new(&bundle, Arc::new(Outward::from_environment())).map(Self).map_err(|error| wrong(&error))
     }
 
-    fn client(&self, address: &str, lane: ConnectionKind) -> Result<PeersClient<PacedChannel>, Failure> {
-        self.0.client(address, lane).map_err(|error| Failure::usage(format!("--peer {address}: {error}")))
+    fn client(
+        &self,
+        address: &str,
+        connection_kind: ConnectionKind,
+    ) -> Result<PeersClient<PacedChannel>, Failure> {
+        self.0
+            .client(address, connection_kind)
+            .map_err(|error| Failure::usage(format!("--peer {address}: {error}")))
     }
 
     pub(crate) async fn status(&self, address: &str) -> Result<v1::PeerStatusReply, Failure> {

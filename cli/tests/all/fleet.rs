@@ -2,10 +2,11 @@
 //! port and folders.
 
 use serde_json::Value;
+use starling::loopback;
 use std::{
     fs::{self, File, OpenOptions},
     io::{Read, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -46,6 +47,12 @@ pub(crate) fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// The call of a daemon with the configuration `STEM.toml`, which adds to `STEM.log`.
+pub(crate) fn daemon(program: Command, kind: &str, stem: &Path) -> Command {
+    let log = OpenOptions::new().create(true).append(true).open(stem.with_extension("log")).unwrap();
+    loopback::daemon(program, kind, &stem.with_extension("toml"), log).unwrap()
+}
+
 /// Starts a process whose log passes through a pipe, so that a limit on its files does not end the log.
 pub(crate) fn spawn(mut command: Command, log: &Path) -> Child {
     let mut child =
@@ -78,7 +85,7 @@ impl Fleet {
     /// Folders, configurations and, with TLS, an authority; nothing runs yet.
     pub(crate) fn new(tls: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = loopback::free_addresses(1).unwrap()[0].port();
         let fleet = Self { folder, port, tls, coordinator: None, workers: [const { None }; WORKERS] };
         let root = fleet.folder.path().display();
         let data = "[data.digits]\nkind = \"digits\"\ntrain = 600\ntest = 100\n";
@@ -135,14 +142,17 @@ impl Fleet {
 
     /// Starts the coordinator and waits until it answers.
     pub(crate) fn start_coordinator(&mut self) {
-        let mut command = starling();
-        command.arg("coordinator").arg("--config").arg(self.path("coordinator.toml"));
+        let mut command = daemon(starling(), "coordinator", &self.path("coordinator"));
         command.args(["--page", "127.0.0.1:0", "--page-address-file"]).arg(self.path("page"));
-        self.start_coordinator_as(command);
+        self.await_coordinator(command.spawn().unwrap());
     }
 
     pub(crate) fn start_coordinator_as(&mut self, command: Command) {
-        self.coordinator = Some(spawn(command, &self.path("coordinator.log")));
+        self.await_coordinator(spawn(command, &self.path("coordinator.log")));
+    }
+
+    fn await_coordinator(&mut self, child: Child) {
+        self.coordinator = Some(child);
         let log = self.path("coordinator.log");
         until("an answer of the coordinator", || {
             let status = self.coordinator.as_mut().unwrap().try_wait().unwrap();
@@ -154,14 +164,13 @@ impl Fleet {
     /// Starts a worker; it enrols if it has no identity yet.
     pub(crate) fn start_worker(&mut self, index: usize) {
         let name = worker_name(index);
-        let mut command = starling();
-        command.arg("worker").arg("--config").arg(self.path(&format!("{name}.toml")));
+        let mut command = daemon(starling(), "worker", &self.path(&name));
         let identity = self.path(&name).join("identity.pem");
         if self.tls && !identity.exists() {
             let made = self.ask(&["token", "create", "--name", &name]).unwrap();
             command.env("STARLING__TOKEN", made[0]["token"].as_str().unwrap());
         }
-        self.workers[index] = Some(spawn(command, &self.path(&format!("{name}.log"))));
+        self.workers[index] = Some(command.spawn().unwrap());
         if self.tls {
             until("the worker's certificate", || identity.exists().then_some(()));
         }

@@ -1,6 +1,7 @@
 //! The README and the pages under `docs/` against the program: commands that are shown work, and tables that
 //! follow from a registry name what is in it.
 
+use serde_json::Value;
 use std::{
     fs,
     net::TcpListener,
@@ -108,7 +109,14 @@ fn every_algorithm_has_its_row_and_its_keys() {
     for rule in algorithms::rules::RULES {
         let row = rows.iter().find(|row| row.starts_with(&format!("| `{}` |", rule.name)));
         let row = row.unwrap_or_else(|| panic!("docs/algorithms.md has no row for `{}`", rule.name));
-        for (key, _) in (rule.defaults)() {
+        for (key, default) in (rule.defaults)() {
+            if let Some((_, shown)) = row.split_once(&format!("`{key} = ")) {
+                let shown: Value = serde_json::from_str(shown.split('`').next().unwrap()).unwrap();
+                let narrow = |value: &Value| value.as_f64().map(|number| number as f32);
+                let is_same =
+                    shown == default || narrow(&shown).is_some_and(|shown| Some(shown) == narrow(&default));
+                assert!(is_same, "docs/algorithms.md, `{}`: `{key}` is {default} by default", rule.name);
+            }
             let elsewhere = row.contains("| as `") || row.contains("the keys of the base");
             let there = row.contains(&format!("`{key}")) || elsewhere;
             assert!(there, "docs/algorithms.md, `{}`: `{key}` is missing", rule.name);

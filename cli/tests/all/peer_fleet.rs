@@ -1,6 +1,7 @@
 //! Peers as processes that a test may kill and start again, on this machine or each in a network namespace
 //! of its own.
 
+use crate::fleet::daemon;
 use serde_json::Value;
 use starling::loopback;
 use std::{
@@ -120,16 +121,8 @@ impl Fleet {
     }
 
     pub(crate) fn launch(&mut self, index: usize) {
-        let config = self.path(&format!("peer-{index}.toml"));
-        let log = std::fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.path(&format!("peer-{index}.log")))
-            .unwrap();
         let inside = self.inside.as_ref().map(|(peers, _)| peers[index].as_str());
-        let args = ["peer", "--config", text(&config), "--until-stdin-closes"];
-        let mut command = starling_in(inside, &args);
-        command.stdin(Stdio::piped()).stdout(log.try_clone().unwrap()).stderr(log);
+        let mut command = daemon(starling_in(inside, &[]), "peer", &self.path(&format!("peer-{index}")));
         self.children[index] = Some(command.spawn().unwrap());
     }
 

@@ -16,9 +16,9 @@ use tower::{Layer, Service};
 
 /// Puts [`AccessFilter`] around a service.
 #[derive(Debug, Clone)]
-pub(crate) struct GuardLayer(pub(crate) Arc<Access>);
+pub(crate) struct AccessLayer(pub(crate) Arc<Access>);
 
-impl<S> Layer<S> for GuardLayer {
+impl<S> Layer<S> for AccessLayer {
     type Service = AccessFilter<S>;
 
     fn layer(&self, inner: S) -> AccessFilter<S> {

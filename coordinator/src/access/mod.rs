@@ -10,7 +10,7 @@ mod layer;
 mod rpc;
 
 pub(crate) use connections::{ConnectionSlot, Connections};
-pub(crate) use layer::GuardLayer;
+pub(crate) use layer::AccessLayer;
 
 use crate::{
     Clock,

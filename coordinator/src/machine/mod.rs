@@ -124,10 +124,10 @@ impl Machine {
         if rules.secure {
             open.circle = open.names();
         }
-        let pace = Pace::new(rules.flow, restored.ongoing);
-        if let Some(ongoing) = pace.ongoing() {
+        let pace = Pace::new(rules.asynchronous, restored.async_state);
+        if let Some(async_state) = pace.async_state() {
             open.cohort.clear();
-            open.enlist(&ongoing.tasks.keys().cloned().collect::<Vec<_>>());
+            open.enlist(&async_state.tasks.keys().cloned().collect::<Vec<_>>());
         }
         Self {
             rules,
@@ -316,8 +316,8 @@ impl Machine {
     }
 
     /// The durable facts of a run without rounds.
-    pub fn ongoing(&self) -> Option<&AsyncState> {
-        self.pace.ongoing()
+    pub fn async_state(&self) -> Option<&AsyncState> {
+        self.pace.async_state()
     }
 
     /// Workers whose sessions are alive, in name order.
@@ -379,7 +379,7 @@ impl Machine {
 
     /// Tells whether a timer is void: a driver need not keep it until it is due.
     pub fn is_void(&self, token: &Token) -> bool {
-        let task = |worker| self.ongoing().and_then(|ongoing| ongoing.tasks.get(worker));
+        let task = |worker| self.async_state().and_then(|async_state| async_state.tasks.get(worker));
         matches!(token, Token::Task { worker, version } if task(worker) != Some(version))
     }
 
@@ -431,7 +431,7 @@ impl Machine {
             self.end(End::Finished, out);
         } else if self.stops(out) {
             // It was stopped before its end was durable.
-        } else if self.ongoing().is_some_and(|ongoing| *ongoing != AsyncState::default()) {
+        } else if self.async_state().is_some_and(|async_state| *async_state != AsyncState::default()) {
             self.change_tasks(out, |mut tasks| tasks.resume());
         } else if self.open.cohort.is_empty() && self.awaits_judgement() {
             self.phase = Phase::Judging;

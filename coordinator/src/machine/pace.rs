@@ -44,7 +44,8 @@ pub struct AsyncState {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct AsyncRound {
     pub(super) rules: AsyncSpec,
-    pub(super) ongoing: AsyncState,
+    #[serde(rename = "ongoing")]
+    pub(super) async_state: AsyncState,
     /// Deadline of each worker's task.
     pub(super) deadlines: BTreeMap<String, Millis>,
     /// Accepted updates whose workers have not been told so: (worker, version).
@@ -56,12 +57,12 @@ pub(super) struct AsyncRound {
 impl AsyncRound {
     /// Tells whether a worker trains that version.
     pub(super) fn has_task(&self, worker: &str, version: u64) -> bool {
-        self.ongoing.tasks.get(worker) == Some(&version)
+        self.async_state.tasks.get(worker) == Some(&version)
     }
 
     /// Forgets a worker's task.
     pub(super) fn end_task(&mut self, worker: &str, open: &mut OpenRound) {
-        self.ongoing.tasks.remove(worker);
+        self.async_state.tasks.remove(worker);
         self.deadlines.remove(worker);
         open.cohort.remove(worker);
         open.motions.forget(worker);
@@ -70,7 +71,7 @@ impl AsyncRound {
     /// The order that a worker has, or would have if it were asked.
     pub(super) fn task_of(&self, worker: &str, open: &OpenRound) -> Task {
         Task {
-            round: self.ongoing.tasks.get(worker).copied().unwrap_or(open.round),
+            round: self.async_state.tasks.get(worker).copied().unwrap_or(open.round),
             due_at: self.deadlines.get(worker).copied().unwrap_or(open.deadline_at),
         }
     }
@@ -128,10 +129,10 @@ impl From<Pace> for Option<AsyncRound> {
 
 impl Pace {
     /// Creates the pace that a run file asks for, with the tasks and the buffer that were stored.
-    pub(super) fn new(rules: Option<AsyncSpec>, ongoing: AsyncState) -> Self {
+    pub(super) fn new(rules: Option<AsyncSpec>, async_state: AsyncState) -> Self {
         let tasks = |rules| AsyncRound {
             rules,
-            ongoing,
+            async_state,
             deadlines: BTreeMap::new(),
             untold: Vec::new(),
             late: BTreeSet::new(),
@@ -145,10 +146,10 @@ impl Pace {
     }
 
     /// The durable facts of a run without rounds.
-    pub(super) fn ongoing(&self) -> Option<&AsyncState> {
+    pub(super) fn async_state(&self) -> Option<&AsyncState> {
         match self {
             Self::Rounds => None,
-            Self::Buffered(tasks) => Some(&tasks.ongoing),
+            Self::Buffered(tasks) => Some(&tasks.async_state),
         }
     }
 
@@ -164,17 +165,17 @@ impl Pace {
     pub(super) fn counted(&self, open: &OpenRound) -> Vec<Counted> {
         let Self::Buffered(tasks) = self else { return open.counted() };
         let counted = |one: &Buffered| Counted { worker: one.worker.clone(), facts: one.facts };
-        tasks.ongoing.buffer.iter().map(counted).collect()
+        tasks.async_state.buffer.iter().map(counted).collect()
     }
 
     /// Forgets the tasks of a run without rounds, and at its end the buffer, too.
     pub(super) fn abandon(&mut self, is_over: bool, open: &mut OpenRound) {
         let Self::Buffered(tasks) = self else { return };
         open.cohort.clear();
-        tasks.ongoing.tasks.clear();
+        tasks.async_state.tasks.clear();
         tasks.deadlines.clear();
         if is_over {
-            tasks.ongoing.buffer.clear();
+            tasks.async_state.buffer.clear();
         }
     }
 }

@@ -48,7 +48,7 @@ pub struct Rules {
     #[serde(skip)]
     pub secure: bool,
     /// Buffering of updates, in a run without rounds that anybody waits for.
-    pub flow: Option<AsyncSpec>,
+    pub asynchronous: Option<AsyncSpec>,
     /// Criteria by which rounds are judged; `None`: the run does not ask which is the best.
     #[serde(default)]
     pub criteria: Option<Criteria>,
@@ -81,7 +81,7 @@ impl From<&RunSpec> for Rules {
             rate: spec.secret_rate(),
             sampler: spec.cohort.sampler,
             secure: spec.secure.is_some(),
-            flow: spec.asynchronous,
+            asynchronous: spec.asynchronous,
             criteria: spec.criteria(),
             cap: spec
                 .privacy

@@ -105,7 +105,7 @@ impl Tasks<'_> {
         let staleness = round.saturating_sub(version);
         self.state.late.remove(&worker);
         self.state.untold.push((worker.clone(), version));
-        let buffer = &mut self.state.ongoing.buffer;
+        let buffer = &mut self.state.async_state.buffer;
         buffer.push(Buffered { worker: worker.clone(), version, staleness, facts, kept });
         self.out.push(Action::Publish(RunEvent::UpdateBuffered {
             round,
@@ -148,7 +148,7 @@ impl Tasks<'_> {
 
     /// Empties the buffer, since the disk has its version.
     pub(super) fn confirm(&mut self, digest: Digest) -> Next {
-        let participants = std::mem::take(&mut self.state.ongoing.buffer).len();
+        let participants = std::mem::take(&mut self.state.async_state.buffer).len();
         let round = self.open.round;
         self.out.push(Action::Publish(RunEvent::RoundCommitted {
             round,
@@ -172,7 +172,7 @@ impl Tasks<'_> {
     /// Ends the tasks whose updates would be refused for their age, whenever they came.
     fn give_up_stale(&mut self) {
         let (round, most) = (self.open.round, self.state.rules.max_staleness());
-        let mut tasks = self.state.ongoing.tasks.clone();
+        let mut tasks = self.state.async_state.tasks.clone();
         tasks.retain(|_, version| round - *version > most);
         for (worker, version) in tasks {
             let refusal = Refusal::new(RejectReason::TooStale, self.state.too_stale(version, round));
@@ -187,7 +187,7 @@ impl Tasks<'_> {
         if *self.phase != Phase::Training {
             return Next::Wait;
         }
-        let buffered = self.state.ongoing.buffer.len();
+        let buffered = self.state.async_state.buffer.len();
         let (fresh, late) = self.free();
         let enough = buffered >= self.rules.min_updates.max(1);
         let alone = fresh.is_empty() && !self.anybody_to_come();
@@ -239,7 +239,7 @@ impl Tasks<'_> {
         let round = self.open.round;
         self.roster.members.extend(chosen.iter().cloned());
         self.open.enlist(chosen);
-        self.state.ongoing.tasks.extend(chosen.iter().map(|worker| (worker.clone(), round)));
+        self.state.async_state.tasks.extend(chosen.iter().map(|worker| (worker.clone(), round)));
         if changed || !chosen.is_empty() {
             self.out.push(Action::Persist);
         }
@@ -272,7 +272,7 @@ impl Tasks<'_> {
         }
         let eligible = self.roster.available().count();
         // Whoever is there has trained this version already.
-        let missing = self.rules.min_updates.saturating_sub(self.state.ongoing.buffer.len()).max(1);
+        let missing = self.rules.min_updates.saturating_sub(self.state.async_state.buffer.len()).max(1);
         self.roster.say_waiting(eligible, eligible + missing, self.out);
     }
 

@@ -24,7 +24,7 @@ pub(super) fn rules() -> Rules {
         sampler: None,
         cap: None,
         secure: false,
-        flow: None,
+        asynchronous: None,
         criteria: None,
     }
 }

@@ -15,8 +15,8 @@ const STALE: u64 = 3;
 
 fn fedbuff(buffer_size: usize, concurrency: Option<usize>) -> Rules {
     let staleness = Staleness::default();
-    let flow = Some(AsyncSpec::FedBuff { buffer_size, concurrency, staleness, max_staleness: STALE });
-    Rules { rounds: 9, min_updates: 1, min_workers: 2, flow, ..rules() }
+    let asynchronous = Some(AsyncSpec::FedBuff { buffer_size, concurrency, staleness, max_staleness: STALE });
+    Rules { rounds: 9, min_updates: 1, min_workers: 2, asynchronous, ..rules() }
 }
 
 /// A machine, and a disk that has what was persisted or committed.
@@ -44,7 +44,7 @@ impl Story {
                     members: self.machine.members().clone(),
                     committed: self.machine.committed().clone(),
                     paused: self.machine.is_paused(),
-                    ongoing: self.machine.ongoing().unwrap().clone(),
+                    async_state: self.machine.async_state().unwrap().clone(),
                     ..Restored::default()
                 };
             }
@@ -74,8 +74,8 @@ impl Story {
 
     fn confirm(&mut self, now: Millis) -> Vec<Action> {
         let round = self.machine.round();
-        let ongoing = self.machine.ongoing().unwrap().clone();
-        self.disk.ongoing = AsyncState { buffer: Vec::new(), ..ongoing };
+        let async_state = self.machine.async_state().unwrap().clone();
+        self.disk.async_state = AsyncState { buffer: Vec::new(), ..async_state };
         self.disk.committed = self.machine.committed().clone();
         self.disk.round = round + 1;
         self.at(now, Event::Committed { round, digest: DIGEST })
@@ -88,12 +88,12 @@ impl Story {
     }
 
     fn tasks(&self) -> Vec<(&str, u64)> {
-        let tasks = &self.machine.ongoing().unwrap().tasks;
+        let tasks = &self.machine.async_state().unwrap().tasks;
         tasks.iter().map(|(worker, version)| (worker.as_str(), *version)).collect()
     }
 
     fn buffer(&self) -> Vec<(&str, u64, u64)> {
-        let buffer = &self.machine.ongoing().unwrap().buffer;
+        let buffer = &self.machine.async_state().unwrap().buffer;
         buffer.iter().map(|one| (one.worker.as_str(), one.version, one.staleness)).collect()
     }
 
@@ -294,7 +294,7 @@ fn pause_keeps_the_buffer_and_resume_goes_on() {
     assert_eq!((story.machine.phase(), story.tasks().len()), (&Phase::Paused, 0));
     story.at(11, Event::Command(Command::Cancel));
     assert_eq!(story.log.last(), Some(&Action::End(End::Cancelled)));
-    assert_eq!(story.machine.ongoing(), Some(&AsyncState::default()));
+    assert_eq!(story.machine.async_state(), Some(&AsyncState::default()));
 }
 
 #[test]

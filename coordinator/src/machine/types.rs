@@ -46,7 +46,7 @@ pub struct Restored {
     /// Whether workers have yet to tell what their data look like.
     pub needs_schema: bool,
     /// Tasks and buffer of a run without rounds.
-    pub ongoing: AsyncState,
+    pub async_state: AsyncState,
     /// Results of the evaluated rounds.
     pub selection: Selection,
     /// Workers that the first round waits for, as long as a round may take.

@@ -35,8 +35,8 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// The updates in the buffer of a run; `None` if it has rounds.
-    pub(super) fn of(spec: &RunSpec, ongoing: Option<&AsyncState>, record: &RunRecord) -> Option<Self> {
-        let (rules, updates) = (spec.asynchronous?, ongoing?.buffer.clone());
+    pub(super) fn of(spec: &RunSpec, async_state: Option<&AsyncState>, record: &RunRecord) -> Option<Self> {
+        let (rules, updates) = (spec.asynchronous?, async_state?.buffer.clone());
         let base = |one: &Buffered| Some((one.version, record.model_of(one.version)?));
         Some(Self { rules, bases: updates.iter().filter_map(base).collect(), updates })
     }

@@ -4,7 +4,7 @@
 use super::aggregate::BLOCK;
 use algorithms::ring::Integers;
 use bytemuck::Pod;
-use masks::{Circle, Masks, Receipt, Salt, Sealed, Sign, Width, Word, differing, outlier};
+use masks::{Circle, Masks, Objection, Receipt, Salt, Sealed, Sign, Width, Word, differing, outlier};
 use rayon::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,9 +46,23 @@ pub struct Misfit {
     pub worker: Option<String>,
 }
 
+/// Reason why an update is not added to the sum.
+#[derive(Debug, thiserror::Error)]
+pub enum UnfitUpdate {
+    /// Its worker is no member of the round.
+    #[error("the worker is not in this round's circle")]
+    Stranger,
+    /// The bytes behind its integers cannot be read.
+    #[error(transparent)]
+    Sealed(#[from] Objection),
+    /// Its masks differ from those of these workers, who are most of its neighbours.
+    #[error("it masks differently from {}: {HINT}", .0.join(", "))]
+    OtherMasks(Vec<String>),
+}
+
 impl MaskedUploads {
     /// Adds an update, unless its masks differ from those of most others; then it says so.
-    pub(super) fn add(&mut self, circle: &Circle, mut update: MaskedUpdate) -> Result<(), String> {
+    pub(super) fn add(&mut self, circle: &Circle, mut update: MaskedUpdate) -> Result<(), UnfitUpdate> {
         let width = circle.terms().width;
         let behind = update.payload.split_off(circle.terms().length as usize * words_of(width));
         self.add_parts(circle, &update.worker, update.payload, bytemuck::cast_slice(&behind))
@@ -67,14 +81,15 @@ impl MaskedUploads {
         worker: &str,
         integers: Vec<W>,
         sealed: &[u8],
-    ) -> Result<(), String> {
-        let index = circle.index(worker).ok_or("the worker is not in this round's circle")?;
-        let receipt = Sealed::read(circle, sealed).map_err(|error| error.to_string())?.receipt();
+    ) -> Result<(), UnfitUpdate> {
+        let index = circle.index(worker).ok_or(UnfitUpdate::Stranger)?;
+        let receipt = Sealed::read(circle, sealed)?.receipt();
         let others = differing(circle, index, &receipt, &self.receipts);
         let there = circle.neighbours(index).iter().filter(|other| self.receipts.contains_key(other)).count();
         if there > 1 && 2 * others.len() > there {
-            let names: Vec<&str> = others.iter().map(|other| circle.name(*other)).collect();
-            return Err(format!("it masks differently from {}: {HINT}", names.join(", ")));
+            return Err(UnfitUpdate::OtherMasks(
+                others.iter().map(|other| circle.name(*other).to_owned()).collect(),
+            ));
         }
         match (self.sum.is_empty(), circle.terms().width) {
             // The first update is the sum, and needs no fresh pages.
@@ -296,7 +311,7 @@ pub(crate) mod tests {
         for number in 0..3 {
             late.add(&circle, update(&circle, number, 9, &[0; 5])).unwrap();
         }
-        let refusal = late.add(&circle, update(&circle, 3, 8, &[0; 5])).unwrap_err();
+        let refusal = late.add(&circle, update(&circle, 3, 8, &[0; 5])).unwrap_err().to_string();
         assert!(refusal.starts_with("it masks differently from w0, w1, w2: most likely"), "{refusal}");
         let mut early = MaskedUploads::default();
         early.add(&circle, update(&circle, 3, 8, &[0; 5])).unwrap();

@@ -181,12 +181,13 @@ impl Actor {
         // Such a round has no sum, and perhaps was never opened with a secret.
         let summing = privacy.summing().filter(|_| !is_void);
         let noise = summing.map(|aggregator| Noise::new(aggregator, sum, secret, spec, round));
-        let ongoing = self.machine.ongoing();
+        let async_state = self.machine.async_state();
         let (bytes_down, bytes_up) = self.shared.take_bytes();
         let seconds = self.parts.clock.now().saturating_sub(opened_at) as f64 / 1_000.0;
         let effort = Effort { seconds, rejected, bytes_down, bytes_up };
         let mut metrics = Metrics {
-            asynchronous: ongoing.map(|ongoing| asynchrony(&ongoing.buffer, ongoing.tasks.len(), seconds)),
+            asynchronous: async_state
+                .map(|async_state| asynchrony(&async_state.buffer, async_state.tasks.len(), seconds)),
             ..round_metrics(round, self.record.vectors[algorithms::MODEL], &counted, effort)
         };
         if spec.secure.is_some() {
@@ -204,7 +205,7 @@ impl Actor {
             accumulators,
             unmasked: means,
             spool,
-            batch: Batch::of(spec, ongoing, &self.record),
+            batch: Batch::of(spec, async_state, &self.record),
             facts: privacy.round_facts(facts),
             population,
             counted,

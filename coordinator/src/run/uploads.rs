@@ -154,7 +154,7 @@ impl Uploads {
         });
         let (masked, added) = added.await.map_err(|error| format!("adding an update failed: {error}"))?;
         self.masked = masked;
-        Ok(added.err())
+        Ok(added.err().map(|unfit| unfit.to_string()))
     }
 
     /// Writes an update to the round's file. A disk that fails is tried again until it is mended.

@@ -137,6 +137,6 @@ impl RunRecord {
         self.recalled.clear();
         self.selected.models.clear();
         self.history.kept.clear();
-        (self.ongoing, self.file, self.opening) = (None, None, None);
+        (self.async_state, self.file, self.opening) = (None, None, None);
     }
 }

@@ -90,8 +90,8 @@ pub struct RunRecord {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub participations: BTreeMap<String, u64>,
     /// Tasks and buffer of a run without rounds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ongoing: Option<AsyncState>,
+    #[serde(rename = "ongoing", default, skip_serializing_if = "Option::is_none")]
+    pub async_state: Option<AsyncState>,
     /// Models of older versions that somebody trains on, or whose updates wait.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<u64, Digest>,
@@ -149,7 +149,7 @@ impl RunRecord {
             recalled: BTreeMap::new(),
             privacy: None,
             participations: BTreeMap::new(),
-            ongoing: None,
+            async_state: None,
             versions: BTreeMap::new(),
             profiles: BTreeMap::new(),
             file: None,
@@ -256,21 +256,25 @@ impl RunRecord {
     pub fn follow(&mut self, machine: &Machine, committed: bool) {
         self.members.clone_from(machine.members());
         self.judge_by(machine.selection());
-        let Some(ongoing) = machine.ongoing() else { return };
-        let mut ongoing = ongoing.clone();
+        let Some(async_state) = machine.async_state() else { return };
+        let mut async_state = async_state.clone();
         if committed {
-            ongoing.buffer.clear();
+            async_state.buffer.clear();
         }
-        self.ongoing = Some(ongoing);
+        self.async_state = Some(async_state);
         self.committed.clone_from(machine.committed());
         self.keep_versions();
     }
 
     /// Keeps the models that tasks and buffer refer to, and no others: the present one is among the vectors.
     fn keep_versions(&mut self) {
-        let Some(ongoing) = &self.ongoing else { return };
-        let used: BTreeSet<u64> =
-            ongoing.tasks.values().copied().chain(ongoing.buffer.iter().map(|one| one.version)).collect();
+        let Some(async_state) = &self.async_state else { return };
+        let used: BTreeSet<u64> = async_state
+            .tasks
+            .values()
+            .copied()
+            .chain(async_state.buffer.iter().map(|one| one.version))
+            .collect();
         self.versions.extend(self.vectors.get(MODEL).map(|model| (self.round, *model)));
         self.versions.retain(|version, _| used.contains(version));
     }
@@ -284,7 +288,7 @@ impl RunRecord {
     /// Every vector that the run needs.
     pub fn digests(&self) -> BTreeSet<Digest> {
         let recalled = self.recalled.values().flat_map(BTreeMap::values);
-        let buffer = self.ongoing.iter().flat_map(|ongoing| &ongoing.buffer);
+        let buffer = self.async_state.iter().flat_map(|async_state| &async_state.buffer);
         let updates = buffer.map(|update| &update.kept.digest);
         let file = self.file.iter().filter_map(|file| file.constants.as_ref());
         let own = self.vectors.values().chain(self.versions.values()).chain(file);
@@ -359,7 +363,7 @@ impl RunRecord {
             paused: self.state == Stored::Paused {},
             needs_model: !self.has_model() && self.spec.external().is_some(),
             needs_schema: !self.has_model() && self.spec.external().is_none(),
-            ongoing: self.ongoing.clone().unwrap_or_default(),
+            async_state: self.async_state.clone().unwrap_or_default(),
             selection: self.selected.selection.clone(),
             awaited: self.history.awaited.clone(),
             spent: self.secure.as_ref().filter(|secure| secure.is_spent).map(|_| self.round),

@@ -31,7 +31,7 @@ pub(super) fn record(id: &str, number: u64) -> RunRecord {
         recalled: BTreeMap::new(),
         privacy: None,
         participations: BTreeMap::new(),
-        ongoing: None,
+        async_state: None,
         versions: BTreeMap::new(),
         selected: Selected::default(),
         has_reset_states: false,

@@ -124,5 +124,5 @@ fn promised(
     if known.as_ref().is_some_and(|known| known.0 == entries) {
         return Ok(known);
     }
-    Ok(Some((entries, promise::of(aggregator, dataset, journal.as_deref()))))
+    Ok(Some((entries, privacy_cost::of(aggregator, dataset, journal.as_deref()))))
 }

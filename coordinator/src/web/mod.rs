@@ -7,7 +7,7 @@
 mod door;
 mod known;
 mod look;
-mod promise;
+mod privacy_cost;
 
 use crate::{Config, ServeError, service::Service};
 use axum::{

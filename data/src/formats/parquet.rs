@@ -141,6 +141,12 @@ impl Parquet {
         Ok(labels)
     }
 
+    /// Tells whether the first of some files has a column of images.
+    pub(crate) fn has_images(&self, files: &[PathBuf]) -> bool {
+        let first = files.first().and_then(|path| ParquetFile::open(path).ok());
+        first.is_some_and(|file| file.has_bytes() && self.image_column(&file).is_ok())
+    }
+
     /// Encoded images of some files.
     pub(crate) fn rows_in(&self, files: Vec<PathBuf>) -> Result<Rows, DataError> {
         let mut rows = Rows { encoded: Vec::new(), origins: Vec::new() };

@@ -41,10 +41,17 @@ fn days_to_utc(time: &str) -> Option<i32> {
     let (clock, zone) = time.split_at(time.rfind(['+', '-'])?);
     let number = |digits: &str| digits.parse::<u8>().ok().map(i32::from);
     let (hours, rest) = clock.trim_start().split_once(':')?;
-    let minutes = 60 * number(hours)? + number(rest.get(..2)?)?;
+    let hours = match rest.trim_end().to_lowercase() {
+        rest if rest.ends_with("am") => number(hours)? % 12,
+        rest if rest.ends_with("pm") => number(hours)? % 12 + 12,
+        _ => number(hours)?,
+    };
+    let minutes = 60 * hours + number(rest.get(..2)?)?;
     let digits = zone[1..].replace(':', "");
     let offset = 60 * number(digits.get(..2)?)? + digits.get(2..4).map_or(Some(0), number)?;
-    Some((minutes + if zone.starts_with('+') { -offset } else { offset }).div_euclid(24 * 60))
+    let offset = if zone.starts_with('+') { offset } else { -offset };
+    // No zone lies beyond these; `14:00-16:00` is a span of time.
+    (-12 * 60..=14 * 60).contains(&offset).then(|| (minutes - offset).div_euclid(24 * 60))
 }
 
 /// Days from 1970-01-01 to a day of the Gregorian calendar, if there is such a day.
@@ -114,6 +121,9 @@ mod tests {
             ("1970-01-02T05:29:59.5+0530", [Some(0); 2]),
             ("1970-01-02 01:00:00+01", [Some(1); 2]),
             ("1970-01-02 23:59:59.000 +00:00", [Some(1); 2]),
+            ("1970-01-02 11:30 PM -05:00", [Some(2); 2]),
+            ("1970-01-02 14:00-16:00", [Some(1); 2]),
+            ("1970-01-02 11:00-12:00", [Some(1); 2]),
             ("3.4.24", [None; 2]),
             ("03/04/2024", [Some(19_816), Some(19_786)]),
             ("12/31/1999", [None, Some(10_956)]),

@@ -2,7 +2,7 @@
 
 use crate::{DataError, Split, folder};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -34,10 +34,32 @@ pub(super) fn stem(path: &Path) -> String {
 /// Name of a file as that of a split: `Train.csv.gz` and `train-00000-of-00002.parquet` are called `train`.
 fn split_name(path: &Path) -> String {
     let name = stem(Path::new(&stem(path))).to_lowercase();
-    match name.split('-').collect::<Vec<_>>()[..] {
-        [split, _, "of", ..] => split.to_owned(),
-        _ => name,
+    shard_of(path).and(name.split('-').next()).unwrap_or(&name).to_owned()
+}
+
+/// Number of a file that is called like a shard, and that of all shards of its split.
+fn shard_of(path: &Path) -> Option<(usize, usize)> {
+    match stem(Path::new(&stem(path))).split('-').collect::<Vec<_>>()[..] {
+        [_, number, "of", all, ..] => number.parse().ok().zip(all.parse().ok()),
+        _ => None,
     }
+}
+
+/// Counts the shards of a split that are not among its files.
+///
+/// # Errors
+/// If the files are not of one division, so that rows would be read twice.
+pub(super) fn missing_shards(files: &[PathBuf]) -> Result<usize, DataError> {
+    let all = files.first().and_then(|first| shard_of(first)).map_or(1, |(_, all)| all);
+    let mut numbers = BTreeSet::new();
+    for file in files {
+        let (number, of) = shard_of(file).unwrap_or((0, 1));
+        if of != all || !numbers.insert(number) {
+            let problem = format!("repeats rows of {}", files[0].display());
+            return Err(DataError::malformed(file, problem, "the shards of one version of a split"));
+        }
+    }
+    Ok(all.saturating_sub(files.len()))
 }
 
 /// Tables or folders of which each is called like a split.
@@ -92,7 +114,7 @@ fn refuse_divided(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError> {
         return Ok(());
     };
     let problem = format!("`train` and `{held_out}` where the tables of clients are");
-    let expected = "nothing but splits in the folder of the whole data set (a worker's file names it as `path` and as \
-                    `test`), or of several clients `train/CLIENT.csv` and `test/CLIENT.csv`";
+    let expected = "no other table beside those of the splits (a worker's file names their folder as `path` and as \
+                    `test`), or of several clients only `train/CLIENT.csv` and `test/CLIENT.csv`";
     Err(DataError::malformed(folder, problem, expected))
 }

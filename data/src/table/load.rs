@@ -3,7 +3,7 @@
 use super::{
     Refusal, Sheet, TableKeys, TableSource,
     fit::fit,
-    listing::{ENDINGS, SplitTables, clients, files, stem},
+    listing::{ENDINGS, SplitTables, clients, files, missing_shards, stem},
 };
 use crate::{
     DataError, DataInfo, Split,
@@ -40,13 +40,21 @@ impl Table {
             .filter(|splits| source.test.is_some() || splits.find(Split::Test).is_none());
         let split = if held_out { Split::Test } else { Split::Train };
         let Some(splits) = &splits else { return Ok(None) };
-        let Some((name, files)) = splits.find(split) else { return Ok(None) };
+        let Some((name, files)) = splits.find(split) else {
+            let is_both = !tables.is_empty() && source.test.as_ref() == Some(&source.path);
+            let wanted = if held_out { "a table `test` or `validation`" } else { "a table `train`" };
+            return if is_both { Err(DataError::missing(folder, wanted)) } else { Ok(None) };
+        };
+        let missing = missing_shards(files)?;
         let (mut sheet, path) = if let [only] = files {
             (Sheet::open(only, &source.keys)?, only.clone())
         } else {
             let pattern = folder.join(format!("{name}-*.parquet"));
             (Sheet::open_shards(files, &pattern, &source.keys)?, pattern)
         };
+        if missing > 0 {
+            sheet.notes.push(format!("warning: {missing} of {} shards are not there", missing + files.len()));
+        }
         sheet.notes.extend(splits.unused().iter().map(|name| format!("the split {name} is not read")));
         Ok(Some(Self { path, name: name.to_owned(), sheet }))
     }

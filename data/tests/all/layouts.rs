@@ -1,7 +1,7 @@
 //! Data sets as torchvision, Hugging Face, EMNIST, pandas and people lay them out: the same examples, or a message that
 //! names the cause.
 
-use data::{Both, DateOrder, Source, Split, TableKeys, Unscored, detect};
+use data::{Both, DateOrder, Source, Split, TableKeys, TableSource, Unscored, detect};
 use image::{GrayImage, Luma};
 use spec::{
     DataSpec,
@@ -280,10 +280,39 @@ fn a_shard_with_other_columns_is_named() {
 }
 
 #[test]
-fn clients_without_a_common_class_need_a_key() {
+fn a_missing_shard_is_named() {
+    let both = read(tables(&SHARDS[1..]).path());
+    assert!(both.train.line().unwrap().contains("warning: 1 of 2 shards"), "{:?}", both.train.line());
+}
+
+#[test]
+fn shards_beside_another_version_of_their_split_are_refused() {
+    for stale in ["data/train.parquet", "data/train-00000-of-00001.parquet"] {
+        let folder = tables(&[SHARDS[0], SHARDS[1], (stale, "gzip.parquet")]);
+        let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
+        assert!(error.contains("repeats rows of"), "{error}");
+    }
+}
+
+#[test]
+fn training_rows_are_not_held_out_for_want_of_others() {
+    let folder = tables(&SHARDS);
+    let path = folder.path().join("data");
+    let source = Source::Table(TableSource { test: Some(path.clone()), path, keys: TableKeys::default() });
+    let error = source.load_both(&DataSpec::default()).unwrap_err().to_string();
+    assert!(error.contains("a table `test` or `validation`"), "{error}");
+}
+
+#[test]
+fn folders_without_a_common_class_are_refused_with_both_readings() {
     let folder = pictures("site-CLASS/CLASS/N", ["", ""]);
     let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
     assert!(error.contains("`key = \"client\"` if these are clients"), "{error}");
+}
+
+#[test]
+fn a_key_makes_clients_of_folders_without_a_common_class() {
+    let folder = pictures("site-CLASS/CLASS/N", ["", ""]);
     let both =
         read_with(folder.path(), &TableKeys { key: Some("client".into()), ..TableKeys::default() }).unwrap();
     assert_eq!(both.train.schema().unwrap().classes(), ["bad", "good"]);

@@ -4,6 +4,7 @@
 //! content. What cannot be read is compiled again, what cannot be written is a warning.
 
 use super::device::DeviceError;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Bytes of a digest.
@@ -53,13 +54,9 @@ pub(super) fn cached(
 
 fn write(folder: &Path, path: &Path, code: &[u8]) -> std::io::Result<()> {
     std::fs::create_dir_all(folder)?;
-    let draft = path.with_extension(format!("{}.draft", std::process::id()));
-    let written = std::fs::write(&draft, [blake3::hash(code).as_bytes(), code].concat())
-        .and_then(|()| std::fs::rename(&draft, path));
-    if written.is_err() {
-        let _ = std::fs::remove_file(&draft);
-    }
-    written
+    files::replace_file(path, files::SHARED, |file| {
+        file.write_all(&[blake3::hash(code).as_bytes(), code].concat())
+    })
 }
 
 #[cfg(test)]

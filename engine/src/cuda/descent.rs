@@ -1,6 +1,7 @@
 //! The last part of a local step on a GPU, without a network: from a given gradient to the weights.
 //!
-//! It lets `starling bench kernels` time and check the kernels of `steps.cu` apart from a model's.
+//! It lets `starling bench kernels` time and check the kernels of `steps.cu` apart from a model's. Each step is the
+//! first one for Adam's corrections, and what follows the descent (a threshold, frozen parts) is left out.
 
 use super::array::Array;
 use super::device::Device;
@@ -24,7 +25,7 @@ impl Descent {
     /// Brings weights, gradient and the vectors of a plan to the GPU.
     ///
     /// # Errors
-    /// If a library is missing or there is no memory.
+    /// If the lengths differ, a library is missing or there is no memory.
     pub fn new(
         device: &Device,
         start: &[f32],
@@ -32,6 +33,9 @@ impl Descent {
         plan: &LocalPlan,
         size: &StepSize,
     ) -> Result<Self, EngineError> {
+        if gradient.len() != start.len() {
+            return Err(EngineError::Length { what: "gradient", got: gradient.len(), expected: start.len() });
+        }
         let mut session = Session::new(Lane::new(device, Precision::F32)?, start.len())?;
         let shape = Shape::of(plan, size);
         session.make_vectors(shape)?;

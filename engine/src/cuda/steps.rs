@@ -13,8 +13,8 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a kernel that runs or does not")]
 pub(super) struct Shape {
-    probe: ProbeKind,
-    update: UpdateKind,
+    probe: ProbeShape,
+    update: UpdateShape,
     shifted: bool,
     scaled: bool,
     clipped: bool,
@@ -23,7 +23,7 @@ pub(super) struct Shape {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ProbeKind {
+enum ProbeShape {
     Here,
     Fixed,
     Ascent,
@@ -32,7 +32,7 @@ enum ProbeKind {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum UpdateKind {
+enum UpdateShape {
     Sgd,
     Sparse,
     Amsgrad,
@@ -42,7 +42,7 @@ enum UpdateKind {
     AdamW,
 }
 
-impl UpdateKind {
+impl UpdateShape {
     /// Whether a step is the plain one, with or without a momentum.
     fn descends(self) -> bool {
         matches!(self, Self::Sgd | Self::HeavyBall | Self::Nesterov)
@@ -61,21 +61,21 @@ const REACH: usize = 14;
 impl Shape {
     pub(super) fn of(plan: &LocalPlan, size: &StepSize) -> Self {
         let probe = match plan.probe {
-            Probe::Here => ProbeKind::Here,
-            Probe::Fixed(_) => ProbeKind::Fixed,
-            Probe::Ascent { .. } => ProbeKind::Ascent,
-            Probe::Merged { .. } => ProbeKind::Merged,
-            Probe::Dynamic { .. } => ProbeKind::Dynamic,
+            Probe::Here => ProbeShape::Here,
+            Probe::Fixed(_) => ProbeShape::Fixed,
+            Probe::Ascent { .. } => ProbeShape::Ascent,
+            Probe::Merged { .. } => ProbeShape::Merged,
+            Probe::Dynamic { .. } => ProbeShape::Dynamic,
         };
         let update = match plan.update {
             // Steps of one's own are computed on the CPU.
-            Update::Sgd | Update::Own(_) => UpdateKind::Sgd,
-            Update::Sparse { .. } => UpdateKind::Sparse,
-            Update::Amsgrad { .. } => UpdateKind::Amsgrad,
-            Update::HeavyBall { .. } => UpdateKind::HeavyBall,
-            Update::Nesterov { .. } => UpdateKind::Nesterov,
-            Update::Adam { decoupled: false, .. } => UpdateKind::Adam,
-            Update::Adam { decoupled: true, .. } => UpdateKind::AdamW,
+            Update::Sgd | Update::Own(_) => UpdateShape::Sgd,
+            Update::Sparse { .. } => UpdateShape::Sparse,
+            Update::Amsgrad { .. } => UpdateShape::Amsgrad,
+            Update::HeavyBall { .. } => UpdateShape::HeavyBall,
+            Update::Nesterov { .. } => UpdateShape::Nesterov,
+            Update::Adam { decoupled: false, .. } => UpdateShape::Adam,
+            Update::Adam { decoupled: true, .. } => UpdateShape::AdamW,
         };
         Self {
             probe,
@@ -92,17 +92,17 @@ impl Shape {
     fn vectors(self) -> Vec<&'static str> {
         let mut names = vec!["start"];
         match self.probe {
-            ProbeKind::Here => {}
-            ProbeKind::Fixed => names.extend(["probe", "fixed"]),
-            ProbeKind::Ascent => names.push("probe"),
-            ProbeKind::Merged => names.extend(["probe", "kept"]),
-            ProbeKind::Dynamic => names.extend(["probe", "dual", "anchor"]),
+            ProbeShape::Here => {}
+            ProbeShape::Fixed => names.extend(["probe", "fixed"]),
+            ProbeShape::Ascent => names.push("probe"),
+            ProbeShape::Merged => names.extend(["probe", "kept"]),
+            ProbeShape::Dynamic => names.extend(["probe", "dual", "anchor"]),
         }
         match self.update {
-            UpdateKind::Sgd | UpdateKind::Sparse => {}
-            UpdateKind::Amsgrad => names.extend(["first", "second", "largest", "global"]),
-            UpdateKind::Adam | UpdateKind::AdamW => names.extend(["first", "second"]),
-            UpdateKind::HeavyBall | UpdateKind::Nesterov => names.push("velocity"),
+            UpdateShape::Sgd | UpdateShape::Sparse => {}
+            UpdateShape::Amsgrad => names.extend(["first", "second", "largest", "global"]),
+            UpdateShape::Adam | UpdateShape::AdamW => names.extend(["first", "second"]),
+            UpdateShape::HeavyBall | UpdateShape::Nesterov => names.push("velocity"),
         }
         if self.shifted {
             names.push("shift");
@@ -254,7 +254,7 @@ impl Session {
     /// Changes the weights after the descent of a step.
     fn change(&self, shape: Shape) -> Result<(), EngineError> {
         let (w, n) = (&self.weights, self.weights.len());
-        if shape.update == UpdateKind::Sparse {
+        if shape.update == UpdateShape::Sparse {
             self.lane.each("shrink", n, args![w, &self.numbers, n])?;
         }
         if shape.frozen {
@@ -275,7 +275,7 @@ impl Session {
         if shape.clipped {
             self.factor(true)?;
         }
-        if shape.update == UpdateKind::Amsgrad {
+        if shape.update == UpdateShape::Amsgrad {
             let [first, second] = [self.known("first")?, self.known("second")?];
             let (largest, global) = (self.known("largest")?, self.known("global")?);
             let state = args![w, grad, start, shift, first, second, largest, global];
@@ -284,12 +284,12 @@ impl Session {
         }
         if shape.update.has_moments() {
             let state = args![w, grad, start, shift, self.known("first")?, self.known("second")?];
-            let rest = args![numbers, shape.clipped, shape.update == UpdateKind::AdamW, n];
+            let rest = args![numbers, shape.clipped, shape.update == UpdateShape::AdamW, n];
             self.lane.grid("adam_start", 1, 1, args![numbers, &self.tallies.state])?;
             return self.lane.each("adam", n, &[state.as_slice(), rest.as_slice()].concat());
         }
-        let ahead = shape.update == UpdateKind::Nesterov;
-        let rolls = ahead || shape.update == UpdateKind::HeavyBall;
+        let ahead = shape.update == UpdateShape::Nesterov;
+        let rolls = ahead || shape.update == UpdateShape::HeavyBall;
         let velocity = if rolls { Some(self.known("velocity")?) } else { None };
         let vectors = args![w, self.narrow.as_ref(), grad, start, shift, velocity];
         let rest = args![numbers, shape.clipped, shape.compat, ahead, n];
@@ -299,34 +299,34 @@ impl Session {
     /// The gradient of a step, where the plan wants it taken.
     fn slope(&self, model: &Model, feed: &Feed, shape: Shape) -> Result<(), EngineError> {
         let (w, grad, n) = (&self.weights, &self.gradient, self.weights.len());
-        if shape.probe == ProbeKind::Here {
+        if shape.probe == ProbeShape::Here {
             return self.free(model, w, feed, shape, true);
         }
         let probe = self.known("probe")?;
-        if shape.probe == ProbeKind::Fixed {
+        if shape.probe == ProbeShape::Fixed {
             self.place(probe, self.known("fixed")?, ONE)?;
             return self.free(model, probe, feed, shape, true);
         }
         self.free(model, w, feed, shape, true)?;
         match shape.probe {
-            ProbeKind::Merged => {
+            ProbeShape::Merged => {
                 self.lane.copy(self.known("kept")?, grad)?;
                 self.place(probe, grad, RHO)?;
             }
-            ProbeKind::Dynamic => {
+            ProbeShape::Dynamic => {
                 let (dual, anchor) = (self.known("dual")?, self.known("anchor")?);
                 self.lane.each("dual_direction", n, args![grad, dual, anchor, n])?;
                 self.factor(false)?;
                 self.place(probe, grad, REACH)?;
                 self.lane.each("dual_step", n, args![dual, grad, anchor, &self.numbers, n])?;
             }
-            ProbeKind::Here | ProbeKind::Fixed | ProbeKind::Ascent => {
+            ProbeShape::Here | ProbeShape::Fixed | ProbeShape::Ascent => {
                 self.factor(false)?;
                 self.place(probe, grad, REACH)?;
             }
         }
         self.free(model, probe, feed, shape, false)?;
-        if shape.probe == ProbeKind::Merged {
+        if shape.probe == ProbeShape::Merged {
             self.lane.each("merge", n, args![grad, self.known("kept")?, &self.numbers, n])?;
         }
         Ok(())

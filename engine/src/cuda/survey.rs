@@ -28,12 +28,12 @@ impl Survey {
         }
     }
 
-    /// Whether the vector kernels can run on a GPU.
+    /// Tells whether the kernels of local steps can run on a GPU.
     ///
     /// # Errors
     /// Says what is missing.
     pub fn vector_kernels(&self) -> Result<(), &DeviceError> {
-        let missing = self.gpus.as_ref().err().or(self.nvrtc.as_ref().err());
+        let missing = self.gpus.as_ref().err().or(self.nvrtc.as_ref().err()).or(self.cublas.as_ref().err());
         missing.map_or(Ok(()), Err)
     }
 }

@@ -234,7 +234,7 @@ impl Fleet {
         request.weigh(&mut change);
         let sketch = self.sketch(round, &change);
         let seed = difference_seed(packing_seed(spec.seed, &name), round);
-        let pack = |off: Vec<f32>| self.form.pack(&off, seed).map_err(|error| error.to_string());
+        let pack = |off: Vec<f32>| self.form.pack(&off, seed);
         let (step, steps) = (spec.lr(round).into(), run.steps.into());
         let done = answer(*request, &model, change, step, steps, &self.origin, pack)?;
         let end = (local.relax != 0.0).then_some(run.end);

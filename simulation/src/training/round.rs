@@ -145,7 +145,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         if !absent.is_empty() {
             rules.min_workers = rules.min_workers.min(present);
         }
-        if rules.flow.is_some() {
+        if rules.asynchronous.is_some() {
             // The first are asked when all are there: else the first names would be.
             (rules.min_workers, restored.members) = (present, BTreeSet::new());
         }
@@ -346,11 +346,11 @@ impl<'a, 'w> Drive<'a, 'w> {
     }
 
     fn commit(&mut self, action: Action) -> Step {
-        let flow = self.server.spec.asynchronous.zip(self.machine.ongoing());
+        let asynchronous = self.server.spec.asynchronous.zip(self.machine.async_state());
         let opened =
             if let Action::Commit { opened_at, .. } = &action { *opened_at } else { self.agenda.now };
         let mut told = None;
-        if let Some((rules, AsyncState { tasks, buffer })) = &flow {
+        if let Some((rules, AsyncState { tasks, buffer })) = &asynchronous {
             self.server.aggregation.close_buffer(rules, buffer, &self.server.vectors[MODEL]);
             told = Some(asynchrony(
                 buffer,
@@ -362,7 +362,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         let Some(line) = &mut self.line else { return Ok(()) };
         line.metrics.asynchronous = told;
         let (round, digest) = (line.metrics.round, line.metrics.model_digest);
-        if flow.is_some() {
+        if asynchronous.is_some() {
             let machine = &self.machine;
             self.agenda.timers.retain(|(_, token)| !token.is_over(round) && !machine.is_void(token));
         } else {

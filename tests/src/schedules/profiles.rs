@@ -157,10 +157,10 @@ fn with(algorithm: &str, seed: u64, faults: Faults) -> Schedule {
 }
 
 /// One of these mechanisms, under a coordinator that crashes all the time.
-fn private(promises: &[NoiseSetting], seed: u64) -> Schedule {
+fn private(settings: &[NoiseSetting], seed: u64) -> Schedule {
     let faults = Faults { coordinator_crashes: 6.0, store_failures: 1.5, ..HOSTILE };
-    let promise = promises[seed as usize % promises.len()];
-    Schedule { private: Some(promise), evaluate_every: 0, ..with("fedavg", seed, faults) }
+    let setting = settings[seed as usize % settings.len()];
+    Schedule { private: Some(setting), evaluate_every: 0, ..with("fedavg", seed, faults) }
 }
 
 /// A run whose noise belongs to a sum: one whose noise belongs to a round cannot go on from a copy.
@@ -185,8 +185,8 @@ fn correlated(_: &str, seed: u64) -> Schedule {
 }
 
 /// Workers that crash as often, and whose disks are full at times.
-fn hurried(promises: &[NoiseSetting], seed: u64) -> Schedule {
-    let base = private(promises, seed);
+fn hurried(settings: &[NoiseSetting], seed: u64) -> Schedule {
+    let base = private(settings, seed);
     let faults = Faults { worker_crashes: 4.0, full_disks: 0.5, ..base.faults };
     Schedule { faults, ..base }
 }

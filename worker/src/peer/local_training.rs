@@ -3,7 +3,7 @@
 use super::{
     context::PeerContext,
     private::PeerPrivacy,
-    work::{self, Job, LocalSummary, Outcome, Trained},
+    work::{self, Job, LocalSummary, Outcome, PeerUpdate},
 };
 use crate::WorkerError;
 use gossip::machine::{Done, Machine};
@@ -166,7 +166,7 @@ impl LocalTraining {
         let Some(trainer) = self.trainer.take() else { return };
         let done = vec![0.0; self.context.parameters()].into();
         let summary = LocalSummary { sketch: Vec::new(), loss: 0.0 };
-        let trained = Ok(Some(Trained { done, end: None, summary }));
+        let trained = Ok(Some(PeerUpdate { done, end: None, summary }));
         drop(self.teller.send(Outcome::Done { life: self.life, step, trained, trainer }));
     }
 
@@ -176,8 +176,8 @@ impl LocalTraining {
     }
 
     /// Keeps what the next local run and the report of this one need, and gives what the machine gets.
-    pub(super) fn keep(&mut self, step: u64, trained: Trained) -> Done<f32> {
-        let Trained { done, end, summary } = trained;
+    pub(super) fn keep(&mut self, step: u64, trained: PeerUpdate) -> Done<f32> {
+        let PeerUpdate { done, end, summary } = trained;
         if let Some(end) = end {
             self.last_end = Some(Arc::new(end));
         }

@@ -71,8 +71,12 @@ impl Net {
     ///
     /// # Errors
     /// If that is no address.
-    pub fn client(&self, address: &str, lane: ConnectionKind) -> Result<PeersClient<PacedChannel>, NetError> {
-        self.open(self.connector.clone(), (address.to_owned(), lane, None))
+    pub fn client(
+        &self,
+        address: &str,
+        connection_kind: ConnectionKind,
+    ) -> Result<PeersClient<PacedChannel>, NetError> {
+        self.open(self.connector.clone(), (address.to_owned(), connection_kind, None))
     }
 
     /// A client for the peer of that name at HOST:PORT: where an address came by a rumour, somebody else
@@ -84,24 +88,24 @@ impl Net {
         &self,
         name: &str,
         address: &str,
-        lane: ConnectionKind,
+        connection_kind: ConnectionKind,
     ) -> Result<PeersClient<PacedChannel>, NetError> {
         let connector = self.connector.clone().to(Role::Peer, name);
-        self.open(connector, (address.to_owned(), lane, Some(name.to_owned())))
+        self.open(connector, (address.to_owned(), connection_kind, Some(name.to_owned())))
     }
 
     fn open(&self, connector: Connector, key: Key) -> Result<PeersClient<PacedChannel>, NetError> {
-        let (address, lane) = (&key.0, key.1);
+        let (address, connection_kind) = (&key.0, key.1);
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(channel) = known.get(&key) {
             return Ok(client(channel.clone()));
         }
         let endpoint = Endpoint::from_shared(format!("https://{address}")).map_err(NetError::Address)?;
-        let mut endpoint = endpoint
-            .connect_timeout(CONNECT)
-            .http2_keep_alive_interval(limits::SILENCE)
-            .keep_alive_timeout(if lane == ConnectionKind::Vectors { limits::PONG } else { limits::SILENCE });
-        if lane == ConnectionKind::Vectors {
+        let mut endpoint =
+            endpoint.connect_timeout(CONNECT).http2_keep_alive_interval(limits::SILENCE).keep_alive_timeout(
+                if connection_kind == ConnectionKind::Vectors { limits::PONG } else { limits::SILENCE },
+            );
+        if connection_kind == ConnectionKind::Vectors {
             endpoint = endpoint
                 .initial_stream_window_size(limits::WINDOW_BYTES)
                 .initial_connection_window_size(limits::WINDOW_BYTES);

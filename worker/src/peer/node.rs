@@ -18,7 +18,7 @@ use super::{
     serve::{Ask, Input},
     status::Description,
     store::{Record, Store},
-    work::{Measured, Outcome},
+    work::{ModelSummary, Outcome},
 };
 use crate::WorkerError;
 use gossip::machine::{Action, Body, Envelope, Event, Machine, Phase};
@@ -247,8 +247,8 @@ impl Node {
     }
 
     /// The round before `step` is over: tells everybody how this peer stands, and notes it.
-    fn report(&mut self, step: u64, measured: Measured) {
-        let Measured { sketch, correction, digest, scores } = measured;
+    fn report(&mut self, step: u64, measured: ModelSummary) {
+        let ModelSummary { sketch, correction, digest, scores } = measured;
         let round = self.context.rounds_done(step).saturating_sub(1);
         let summary = self.training.take_summary();
         // In a private run a peer learns of others by the vectors on its own edges alone: a sketch would tell all

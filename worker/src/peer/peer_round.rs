@@ -11,6 +11,7 @@ use gossip::{
     rule::Local,
 };
 use proto::spec::RunSpec;
+use std::fmt::Display;
 use std::sync::Arc;
 use training::{TrainError, TrainJob};
 
@@ -54,14 +55,14 @@ impl PeerRound<'_> {
 ///
 /// # Errors
 /// Fails if `pack` does.
-pub fn answer(
+pub fn answer<E: Display>(
     request: TrainRequest<f32>,
     model: &[f32],
     change: Vec<f32>,
     step: f64,
     steps: u64,
     origin: &[f32],
-    pack: impl FnOnce(Vec<f32>) -> Result<Payload<f32>, String>,
+    pack: impl FnOnce(Vec<f32>) -> Result<Payload<f32>, E>,
 ) -> Result<Done<f32>, TrainError> {
     let difference = request.difference(model, &change, origin).map(pack).transpose();
     let difference = difference.map_err(|why| TrainError::Training(format!("compression: {why}")))?;

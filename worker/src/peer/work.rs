@@ -17,20 +17,20 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use tokio_util::sync::CancellationToken;
-use training::{EvaluateJob, LocalResult, Measured as Found, Train, TrainError, packing_seed};
+use training::{EvaluateJob, LocalResult, Measured, Train, TrainError, packing_seed};
 
 /// A model after a round.
-pub(super) struct Measured {
+pub(super) struct ModelSummary {
     pub(super) sketch: Vec<f32>,
     /// Sketch of the correction of steps, where gradients are tracked.
     pub(super) correction: Option<Vec<f32>>,
     pub(super) digest: Digest,
     /// `None` when this round is not evaluated, or there is nothing to evaluate on.
-    pub(super) scores: Option<Found>,
+    pub(super) scores: Option<Measured>,
 }
 
 /// A local run, with what its change became.
-pub(super) struct Trained {
+pub(super) struct PeerUpdate {
     /// Answer to the mixing machine.
     pub(super) done: Done<f32>,
     /// Last parameters, if the local rule wants them.
@@ -46,7 +46,7 @@ pub(super) struct LocalSummary {
 }
 
 /// A local run as it ended.
-struct Ran {
+struct RawChange {
     /// End minus model.
     change: Vec<f32>,
     steps: u64,
@@ -57,9 +57,9 @@ struct Ran {
 /// Result of a job; `life` tells work for an earlier incarnation from this one's.
 pub(super) enum Outcome {
     /// The round before `step` was measured.
-    Measured { life: u64, step: u64, measured: Measured },
+    Measured { life: u64, step: u64, measured: ModelSummary },
     /// `step` was trained, or there was nothing to train; the trainer comes back.
-    Done { life: u64, step: u64, trained: Result<Option<Trained>, TrainError>, trainer: Box<dyn Train> },
+    Done { life: u64, step: u64, trained: Result<Option<PeerUpdate>, TrainError>, trainer: Box<dyn Train> },
 }
 
 /// Order to a trainer: a model to look at, then to train on from.
@@ -87,7 +87,7 @@ impl Job {
         if let Some(evaluate) = self.measure {
             let scores = evaluate.then(|| self.evaluate(trainer.as_mut(), &model)).flatten();
             let seed = self.context.spec.seed;
-            let measured = Measured {
+            let measured = ModelSummary {
                 sketch: sketch(seed, &model),
                 correction: self.request.correction().map(|off| sketch(seed, off)),
                 digest: self.context.shared.digests.of(&model),
@@ -100,17 +100,17 @@ impl Job {
             if let Some(own) = &self.own {
                 return self.train_own(trainer.as_mut(), round, own);
             }
-            let ran = self.train(trainer.as_mut(), round, &model)?;
-            self.finish(round, &model, ran)
+            let raw = self.train(trainer.as_mut(), round, &model)?;
+            self.finish(round, &model, raw)
         });
         Outcome::Done { life, step, trained: trained.transpose(), trainer }
     }
 
-    fn evaluate(&self, trainer: &mut dyn Train, model: &Arc<Vec<f32>>) -> Option<Found> {
+    fn evaluate(&self, trainer: &mut dyn Train, model: &Arc<Vec<f32>>) -> Option<Measured> {
         let spec = Arc::clone(&self.context.spec);
         let job = EvaluateJob { spec, model: Arc::clone(model), buffers: None };
-        match trainer.measure(&job, &mut |_| self.flow()) {
-            Ok(found) => Some(found).filter(|found| *found != Found::default()),
+        match trainer.measure(&job, &mut |_| self.go_on()) {
+            Ok(found) => Some(found).filter(|found| *found != Measured::default()),
             Err(TrainError::Cancelled) => None,
             Err(error) => {
                 tracing::warn!(%error, "the model was not evaluated");
@@ -119,20 +119,25 @@ impl Job {
         }
     }
 
-    fn train(&self, trainer: &mut dyn Train, round: u64, model: &Arc<Vec<f32>>) -> Result<Ran, TrainError> {
+    fn train(
+        &self,
+        trainer: &mut dyn Train,
+        round: u64,
+        model: &Arc<Vec<f32>>,
+    ) -> Result<RawChange, TrainError> {
         if self.is_budget_spent() {
-            return Ok(Ran { change: vec![0.0; model.len()], steps: 0, end: None, loss: f64::NAN });
+            return Ok(RawChange { change: vec![0.0; model.len()], steps: 0, end: None, loss: f64::NAN });
         }
         let last_end = self.last_end.as_deref().map(Vec::as_slice);
         let (spec, local) = (&self.context.spec, &self.context.mixing.local);
         let peer_round = PeerRound { spec, local, round, last_end };
         let job = peer_round.job(model, self.request.shift.clone());
-        let LocalResult { run, loss, .. } = trainer.train(&job, &mut |_| self.flow())?;
+        let LocalResult { run, loss, .. } = trainer.train(&job, &mut |_| self.go_on())?;
         let end = (local.relax != 0.0).then(|| run.end.clone());
         let (steps, mut change) = (run.steps.into(), run.end);
         change.iter_mut().zip(model.iter()).for_each(|(end, z)| *end -= z);
         self.release(round, &mut change)?;
-        Ok(Ran { change, steps, end, loss })
+        Ok(RawChange { change, steps, end, loss })
     }
 
     /// Tells whether the privacy budget has no room for another round.
@@ -158,7 +163,7 @@ impl Job {
         trainer: &mut dyn Train,
         round: u64,
         request: &OwnRequest<f32>,
-    ) -> Result<Trained, TrainError> {
+    ) -> Result<PeerUpdate, TrainError> {
         let (spec, mixing) = (&self.context.spec, &self.context.mixing);
         let program = mixing.own.as_ref();
         let program = program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
@@ -168,7 +173,7 @@ impl Job {
             (start.to_vec(), 0, f64::NAN)
         } else {
             let job = PeerRound { spec, local: &mixing.local, round, last_end: None }.job(&start, None);
-            let LocalResult { run, loss, .. } = trainer.train(&job, &mut |_| self.flow())?;
+            let LocalResult { run, loss, .. } = trainer.train(&job, &mut |_| self.go_on())?;
             let mut end = run.end;
             if self.private.is_some() {
                 let mut change: Vec<f32> =
@@ -180,12 +185,12 @@ impl Job {
         };
         let done = own.answer(&start, end, steps);
         let sketch = sketch(spec.seed, &done.change[..request.parameters]);
-        Ok(Trained { done, end: None, summary: LocalSummary { sketch, loss } })
+        Ok(PeerUpdate { done, end: None, summary: LocalSummary { sketch, loss } })
     }
 
     /// Makes the answer to the machine from a local run; what travels is made of it alone.
-    fn finish(self, round: u64, model: &[f32], ran: Ran) -> Result<Trained, TrainError> {
-        let Ran { mut change, steps, end, loss } = ran;
+    fn finish(self, round: u64, model: &[f32], raw: RawChange) -> Result<PeerUpdate, TrainError> {
+        let RawChange { mut change, steps, end, loss } = raw;
         self.request.weigh(&mut change);
         let PeerContext { spec, shared, name, origin, .. } = self.context.as_ref();
         let sketch = sketch(spec.seed, &change);
@@ -196,10 +201,10 @@ impl Job {
         };
         let step = spec.lr(round).into();
         let done = answer(self.request, model, change, step, steps, origin, pack)?;
-        Ok(Trained { done, end, summary: LocalSummary { sketch, loss } })
+        Ok(PeerUpdate { done, end, summary: LocalSummary { sketch, loss } })
     }
 
-    fn flow(&self) -> ControlFlow<()> {
+    fn go_on(&self) -> ControlFlow<()> {
         if self.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 }

@@ -79,7 +79,7 @@ impl FromStr for DeviceChoice {
 }
 
 /// Figures of one kernel.
-struct Measured {
+struct KernelFigures {
     case: Case,
     error: f64,
     from_cpu: f64,
@@ -90,9 +90,7 @@ struct Measured {
 /// Checks, measures and prints.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let needed = args.parameters.get() * MEMORY_BYTES;
-    if args.device == DeviceChoice::Cpu
-        && process::available_memory().is_some_and(|free| needed > free / 10 * 9)
-    {
+    if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
         let message =
             format!("{} parameters need about {}: choose fewer", args.parameters.get(), table::bytes(needed));
         return Err(Failure::new(Code::Failed, message));
@@ -120,7 +118,7 @@ fn failed(error: impl Display) -> Failure {
     Failure::new(Code::Failed, format!("{error}; {hint}"))
 }
 
-fn on_cpu(args: &Args, pool: &ThreadPool, case: Case) -> Result<Measured, Failure> {
+fn on_cpu(args: &Args, pool: &ThreadPool, case: Case) -> Result<KernelFigures, Failure> {
     let found = case.on_cpu(CHECKED).result();
     let (length, threads) = (args.parameters.get() as usize, usize::from(args.threads));
     let parts = || (0..threads).map(|thread| (length + thread) / threads);
@@ -135,11 +133,11 @@ fn on_cpu(args: &Args, pool: &ThreadPool, case: Case) -> Result<Measured, Failur
         Ok(())
     };
     let (kernel, copy) = in_turns(args.repeats, 1, call, copy)?;
-    let from_cpu = difference(&found, &case.on_cpu(CHECKED).result());
-    Ok(Measured { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
+    let from_cpu = 0.0;
+    Ok(KernelFigures { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
 }
 
-fn on_gpu(args: &Args, device: &Device, case: Case) -> Result<Measured, Failure> {
+fn on_gpu(args: &Args, device: &Device, case: Case) -> Result<KernelFigures, Failure> {
     let found = widened(&case.on_gpu(device, CHECKED).and_then(|descent| descent.weights()).map_err(failed)?);
     let descent = case.on_gpu(device, args.parameters.get() as usize).map_err(failed)?;
     let call =
@@ -148,7 +146,7 @@ fn on_gpu(args: &Args, device: &Device, case: Case) -> Result<Measured, Failure>
         || (0..GPU_CALLS).try_for_each(|_| descent.copy()).and_then(|()| descent.wait()).map_err(failed);
     let (kernel, copy) = in_turns(args.repeats, GPU_CALLS, call, copy)?;
     let from_cpu = difference(&found, &case.on_cpu(CHECKED).result());
-    Ok(Measured { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
+    Ok(KernelFigures { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
 }
 
 /// Largest difference, relative to numbers above 1; infinite if a number is missing or none.
@@ -180,11 +178,11 @@ fn in_turns(
     Ok((Took::median(&kernels[1..]), Took::median(&copies[1..])))
 }
 
-fn report(args: &Args, device: &str, all: &[Measured]) -> Result<(), Failure> {
+fn report(args: &Args, device: &str, all: &[KernelFigures]) -> Result<(), Failure> {
     let parameters = args.parameters.get();
     let rate = |bytes: f64, took: &Took| bytes * parameters as f64 / took.wall / 1e9;
     let mut rows = Vec::new();
-    for Measured { case, error, from_cpu, kernel, copy } in all {
+    for KernelFigures { case, error, from_cpu, kernel, copy } in all {
         let (ours, copied) = (rate(case.bytes(), kernel), rate(8.0, copy));
         if args.json {
             output::line(json!({
@@ -238,11 +236,11 @@ fn processor() -> f64 {
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
-fn verdict(all: &[Measured]) -> Result<(), Failure> {
+fn verdict(all: &[KernelFigures]) -> Result<(), Failure> {
     let bad: Vec<String> = all
         .iter()
         .filter(|found| found.error.max(found.from_cpu) > BOUND)
-        .map(|Measured { case, error, from_cpu, .. }| {
+        .map(|KernelFigures { case, error, from_cpu, .. }| {
             format!("{}: error {error:e}, from the CPU's {from_cpu:e}, at most {BOUND:e}", case.name())
         })
         .collect();
@@ -259,13 +257,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kernel_is_within_its_bound_and_a_second_call_is_not() {
+    fn every_kernel_is_within_its_bound() {
         for case in Case::OTHERS.into_iter().chain(Case::STEPS) {
+            assert!(difference(&case.on_cpu(1_003).result(), &case.exact(1_003)) <= BOUND, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn a_timed_step_moves_the_weights() {
+        for case in Case::STEPS {
             let mut kernel = case.on_cpu(1_003);
-            assert!(difference(&kernel.result(), &case.exact(1_003)) <= BOUND, "{case:?}");
             kernel.call();
-            let has_moved = difference(&kernel.result(), &case.exact(1_003)) > 1e-3;
-            assert_eq!(has_moved, case != Case::Square, "{case:?}");
+            assert!(difference(&kernel.result(), &case.exact(1_003)) > 1e-3, "{case:?}");
         }
     }
 

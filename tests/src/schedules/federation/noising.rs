@@ -1,6 +1,5 @@
-//! The last thing that a virtual worker of a private run does to an upload, as `worker::driver` does it: the upload
-//! is shortened or noised by the functions of `training`, it is on disk, and where the worker adds the noise by
-//! itself its own ledger has paid.
+//! A virtual worker's upload in a private run: `training::ClientRound` makes it and shortens or noises it, it is on
+//! disk, and where the worker adds the noise by itself its own ledger has paid.
 //!
 //! The toy data have no records: under DP-SGD the local run, which differs each time, stands for noisy steps.
 
@@ -10,7 +9,7 @@ use algorithms::{Vectors, seed};
 use privacy::{Journal, sampler::Key};
 use proto::digest::Digest;
 use std::{collections::BTreeMap, sync::Arc};
-use training::{LocalNoise, PrivacyPlan, ShareMaker, UploadPrivacy};
+use training::{ClientRound, Engine, LocalNoise, Outgoing, PrivacyPlan, ShareMaker, UploadPrivacy};
 use worker::{
     client_state::{Durable, Pending},
     message::Assignment,
@@ -76,8 +75,15 @@ impl Noising {
         Key::new(bits)
     }
 
-    /// Shortens or noises an upload as the run asks for it.
-    pub(super) fn seal(&mut self, world: &World, order: &Assignment, upload: &mut Vectors) {
+    /// Does the worker's round, whose upload is shortened or noised as the run asks for it.
+    pub(super) fn client_round(
+        &mut self,
+        world: &World,
+        order: &Assignment,
+        down: Vectors,
+        state: &Vectors,
+        engine: Engine<'_>,
+    ) -> Outgoing {
         let key = self.draw_key(world.schedule.seed);
         let release = key.release(0);
         let private = self.sealing.plan.as_ref().map(|plan| LocalNoise::new(Arc::clone(plan), key));
@@ -89,7 +95,16 @@ impl Noising {
             key: &release,
             round: order.round,
         };
-        privacy.protection().close(upload).expect("training stays finite");
+        let round = ClientRound {
+            spec: &world.spec,
+            algorithm: world.algorithm.as_ref(),
+            packing: None,
+            own: None,
+            client: &self.name,
+            lr: order.lr,
+            privacy,
+        };
+        round.run(down, state, engine, &mut |_| ()).expect("training stays finite").vectors
     }
 
     /// First step on the way to an offer.

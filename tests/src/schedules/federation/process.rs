@@ -59,10 +59,10 @@ impl Process {
     pub(super) fn check_armed(&self, world: &mut World, store: &Store) {
         let Some(machine) = &self.machine else { return };
         let (phase, round, said_waiting) = (machine.phase(), machine.round(), self.observed.said_waiting);
-        if let Some(ongoing) = machine.ongoing() {
-            let checked = invariants::tasks(phase, round, ongoing, &self.timers, said_waiting);
+        if let Some(async_state) = machine.async_state() {
+            let checked = invariants::tasks(phase, round, async_state, &self.timers, said_waiting);
             world.require("armed", checked);
-            let stored = store.record.ongoing.as_ref().unwrap_or(ongoing);
+            let stored = store.record.async_state.as_ref().unwrap_or(async_state);
             let checked = invariants::versions(&store.record.versions, stored, |digest| store.has(digest));
             return world.require("versions", checked);
         }
@@ -77,7 +77,7 @@ impl Process {
 
     /// Checks a round that closes: nobody who may still answer in time is left out.
     pub(super) fn check_patient(&self, world: &mut World) {
-        let Some(machine) = self.machine.as_ref().filter(|machine| machine.ongoing().is_none()) else {
+        let Some(machine) = self.machine.as_ref().filter(|machine| machine.async_state().is_none()) else {
             return;
         };
         let awaited: Vec<&str> = awaited(machine).collect();
@@ -142,8 +142,8 @@ impl Process {
     /// Notes that a worker has moved on with the task that it has.
     pub(super) fn note_progress(&mut self, world: &World, event: &Event) {
         let Event::Progress { worker, round, .. } = event else { return };
-        let is_open = |machine: &Machine| match machine.ongoing() {
-            Some(ongoing) => ongoing.tasks.get(worker) == Some(round),
+        let is_open = |machine: &Machine| match machine.async_state() {
+            Some(async_state) => async_state.tasks.get(worker) == Some(round),
             None => machine.round() == *round && *machine.phase() == Phase::Training,
         };
         if self.machine.as_ref().is_some_and(is_open) {

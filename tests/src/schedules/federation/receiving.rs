@@ -77,7 +77,7 @@ impl Receiver<'_> {
             let harmful = world.vice(call.worker).filter(|vice| vice.is_rejected());
             world.require("accepted", invariants::accepted(&worker, harmful, values));
         }
-        if machine.ongoing().is_some() {
+        if machine.async_state().is_some() {
             let digest = self.store.put_update(values.clone());
             let kept = Kept { digest, steps: header.steps, lr: header.lr };
             return Some(Event::Stored { worker, round, facts, kept });

@@ -61,7 +61,7 @@ impl Coordinator {
         let mut record = RunRecord {
             vectors: digests(&server),
             length: dimension as u64,
-            ongoing: spec.asynchronous.map(|_| AsyncState::default()),
+            async_state: spec.asynchronous.map(|_| AsyncState::default()),
             ..RunRecord::accepted(1, spec.clone())
         };
         let mut rules = Rules::from(spec);
@@ -396,7 +396,7 @@ impl Coordinator {
         } else {
             world.require("bounded", Err(format!("the run ended as {end:?}")));
         }
-        let last = self.record.ongoing.clone().unwrap_or_default().buffer;
+        let last = self.record.async_state.clone().unwrap_or_default().buffer;
         self.record.state = Stored::Finished { reason: None };
         self.persist(world);
         self.seen.check_end(world, &last);

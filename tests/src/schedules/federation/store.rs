@@ -163,10 +163,10 @@ impl Store {
     /// Checks an assignment: the disk must know of it, and nobody in quarantine is asked.
     pub(super) fn check_assignment(&self, world: &mut World, worker: &str, round: u64) {
         let opening = self.record.opening.as_ref();
-        let known = match &self.record.ongoing {
-            Some(ongoing) => {
+        let known = match &self.record.async_state {
+            Some(async_state) => {
                 let model = self.record.versions.get(&round);
-                ongoing.tasks.get(worker) == Some(&round) && model.is_some_and(|digest| self.has(*digest))
+                async_state.tasks.get(worker) == Some(&round) && model.is_some_and(|digest| self.has(*digest))
             }
             None => opening.is_some_and(|opening| {
                 opening.round == round && opening.cohort.iter().any(|member| member == worker)

@@ -135,8 +135,10 @@ impl Coordinator {
         participants: &[String],
     ) -> Vectors {
         let machine = self.process.machine.as_ref();
-        if let Some((rules, ongoing)) = world.spec.asynchronous.zip(machine.and_then(Machine::ongoing)) {
-            let buffer = ongoing.buffer.clone();
+        if let Some((rules, async_state)) =
+            world.spec.asynchronous.zip(machine.and_then(Machine::async_state))
+        {
+            let buffer = async_state.buffer.clone();
             let version = Version { rules, number: round, buffer, record: &self.record, store: &self.store };
             return version.mean(world, &self.seen);
         }
@@ -175,9 +177,9 @@ impl Coordinator {
             self.releases.pay(world, &mut self.store.ledger, round + 1);
         }
         if let Some(machine) = self.process.machine.as_ref().filter(|machine| machine.round() == round)
-            && let Some(ongoing) = machine.ongoing()
+            && let Some(async_state) = machine.async_state()
         {
-            self.seen.count(&ongoing.buffer);
+            self.seen.count(&async_state.buffer);
         }
         world.require("monotone", invariants::monotone(&world.report.rounds, round));
         let digests = record.vectors.clone();

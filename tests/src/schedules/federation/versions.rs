@@ -1,4 +1,4 @@
-//! The virtual coordinator's part in runs without rounds, as `coordinator::run::flow` has it: an update is
+//! The virtual coordinator's part in runs without rounds, as `coordinator::run::asynchronous` has it: an update is
 //! durable before the machine hears of it, and a version is made of what the disk names.
 
 use super::{store::Store, uploads::mean_of, world::World};
@@ -29,8 +29,8 @@ impl AsyncUpdates {
 
     /// A worker is told that its update counts.
     pub(super) fn tell(&mut self, world: &mut World, store: &Store, worker: &str, version: u64) {
-        if let Some(ongoing) = &store.record.ongoing {
-            world.require("told", invariants::told(worker, version, &self.counted, ongoing));
+        if let Some(async_state) = &store.record.async_state {
+            world.require("told", invariants::told(worker, version, &self.counted, async_state));
             self.told.insert((worker.to_owned(), version));
         }
     }

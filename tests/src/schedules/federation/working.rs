@@ -17,6 +17,7 @@ use proto::{
     v1::{DeclineReason, ElementType},
 };
 use std::{sync::Arc, time::Duration};
+use training::{LocalResult, Outgoing, TrainJob};
 use worker::{
     client_state::{Durable, Facts, Pending, Verdict},
     message::{Assignment, Command, Say, upload_header},
@@ -364,26 +365,20 @@ impl Worker {
         let spread = if early { 1.0 } else { world.schedule.noise };
         let noise = spread * (world.training.unit() as f32 - 0.5);
         let state = self.state().state.clone();
-        let (algorithm, steps) = (Arc::clone(&world.algorithm), world.schedule.steps);
-        let plan = algorithm.plan(&down, &state);
-        let personal = algorithm
-            .personal(&down, &state)
-            .map(|own| self.objective.train(&own.start, &own.plan, steps, order.lr, noise).end);
-        let mut run = self.objective.train(&down[MODEL], &plan, steps, order.lr, noise);
-        run.personal = personal.map(Arc::new);
-        let facts = Facts {
-            examples: self.objective.examples,
-            steps: run.steps,
-            lr: run.lr,
-            train_loss: 0.0,
-            seconds: Duration::from_millis(world.now).as_secs_f64(),
+        let Quadratic { examples, .. } = self.objective;
+        let steps = world.schedule.steps;
+        let mut engine = |job: &TrainJob| {
+            let run = self.objective.train(&job.model, &job.plan, steps, job.lr, noise);
+            Ok(LocalResult { run, examples, loss: 0.0 })
         };
-        let mut finished = algorithm.finish(run, &down, &state);
-        self.noising.seal(world, order, &mut finished.upload);
-        let facts = Facts { train_loss: told_loss(world, &finished.upload), ..facts };
-        let digest = Digest::of(&bytes(&finished.upload));
-        let (round, basis) = (order.round, order.basis());
-        let pending = Pending { round, basis, facts, digest, upload: finished.upload, next: finished.next };
+        let Outgoing { payload: upload, next, .. } =
+            self.noising.client_round(world, order, down, &state, &mut engine);
+        let train_loss = told_loss(world, &upload);
+        let seconds = Duration::from_millis(world.now).as_secs_f64();
+        let facts = Facts { examples, steps, lr: order.lr, train_loss, seconds };
+        let digest = Digest::of(&bytes(&upload));
+        let round = order.round;
+        let pending = Pending { round, basis: order.basis(), facts, digest, upload, next };
         self.state().pending = Some(pending.clone());
         world.note(&format!("{}: round {round} trained, upload {digest}", self.name));
         let saved = early || self.save(world);
@@ -468,7 +463,7 @@ impl Worker {
 
     /// Checks a client state that has changed: a round that it contains must be confirmed.
     fn check_confirmed(&self, world: &mut World) {
-        // Without rounds, what a worker has is what it was told: see `Seen::tell`.
+        // Without rounds, what a worker has is what it was told: see `AsyncUpdates::tell`.
         if world.spec.asynchronous.is_none() {
             let kept = self.memory.as_ref().unwrap_or(&self.disk);
             let report = &world.report;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub fn tasks(
     phase: &Phase,
     round: u64,
-    ongoing: &AsyncState,
+    async_state: &AsyncState,
     timers: &BTreeSet<(Millis, Token)>,
     said: bool,
 ) -> Result<(), String> {
@@ -23,12 +23,14 @@ pub fn tasks(
     let ends = |task: &str, of: u64| {
         any(&|token| matches!(token, Token::Task { worker, version } if worker == task && *version == of))
     };
-    if let Some((worker, version)) = ongoing.tasks.iter().find(|(worker, version)| !ends(worker, **version)) {
+    if let Some((worker, version)) =
+        async_state.tasks.iter().find(|(worker, version)| !ends(worker, **version))
+    {
         return Err(format!("{worker} trains version {version}, and nothing gives that up"));
     }
     let asks = any(&|token| matches!(token, Token::Deadline { round: of, .. } if *of == round));
     let comes = any(&|token| matches!(token, Token::Rejoin { .. }));
-    if ongoing.tasks.is_empty() && !(said || asks || comes) {
+    if async_state.tasks.is_empty() && !(said || asks || comes) {
         return Err(format!("nobody trains version {round}, and nothing says so or ends it"));
     }
     Ok(())
@@ -41,11 +43,11 @@ pub fn tasks(
 /// If a model is kept that nobody needs, or one is missing.
 pub fn versions<D: Copy>(
     versions: &BTreeMap<u64, D>,
-    ongoing: &AsyncState,
+    async_state: &AsyncState,
     here: impl Fn(D) -> bool,
 ) -> Result<(), String> {
-    let buffered = ongoing.buffer.iter().map(|one| one.version);
-    let needed: BTreeSet<u64> = ongoing.tasks.values().copied().chain(buffered).collect();
+    let buffered = async_state.buffer.iter().map(|one| one.version);
+    let needed: BTreeSet<u64> = async_state.tasks.values().copied().chain(buffered).collect();
     let kept: BTreeSet<u64> = versions.keys().copied().collect();
     if kept != needed {
         return Err(format!("the models of versions {kept:?} are kept, needed are {needed:?}"));

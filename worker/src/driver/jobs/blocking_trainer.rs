@@ -178,7 +178,7 @@ impl BlockingTrainer {
             let (run, round) = (task.order.run.clone(), task.order.round);
             let mut report = |progress: Progress| {
                 reporter.report(progress.done, progress.due);
-                flow(&cancel)
+                go_on(&cancel)
             };
             let kind = task.order.spec.algorithm.kind.clone();
             let stateful = task.order.spec.has_client_state(task.algorithm.as_ref());
@@ -220,7 +220,7 @@ impl BlockingTrainer {
         cancel: CancellationToken,
     ) -> Result<Judged, Ended> {
         self.lend(move |context| {
-            let report = &mut |_| flow(&cancel);
+            let report = &mut |_| go_on(&cancel);
             let shared = context.trainer.measure(&job, report)?;
             let asked = job.spec.evaluation.details;
             let details = asked.then(|| context.trainer.details(&job, report)).transpose()?;
@@ -268,7 +268,7 @@ fn keeps(spec: &RunSpec, stateful: bool) -> bool {
     stateful || spec.has_local_noise() || spec.has_shares() || spec.secure.is_some()
 }
 
-fn flow(cancel: &CancellationToken) -> ControlFlow<()> {
+fn go_on(cancel: &CancellationToken) -> ControlFlow<()> {
     if cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
 }
 
