@@ -35,7 +35,8 @@ pub struct Buffered<S: Scalar = f32> {
 impl<S: Scalar> Buffered<S> {
     /// Wraps `base` for buffers of so many scalars each.
     pub fn new(base: Box<dyn Algorithm<S>>, tensors: Vec<usize>) -> Self {
-        let (server_vectors, down) = (with_buffers(base.server_vectors()), with_buffers(base.down()));
+        let server_vectors = with_buffers(base.server_vectors());
+        let down = with_buffers(base.down());
         Self { base, tensors, server_vectors, down }
     }
 
@@ -55,7 +56,8 @@ impl<S: Scalar> Buffered<S> {
 
     /// The unit of each scalar: the least power of two, from 1 on, that no element of its tensor exceeds.
     fn units(&self, sent: &[S]) -> Vec<f64> {
-        let (mut units, mut rest) = (Vec::with_capacity(sent.len()), sent);
+        let mut units = Vec::with_capacity(sent.len());
+        let mut rest = sent;
         for length in &self.tensors {
             let (tensor, after) = rest.split_at(*length);
             rest = after;

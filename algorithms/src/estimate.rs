@@ -76,7 +76,8 @@ impl Estimator {
         mut losses: impl FnMut([&[S]; 2]) -> Result<[f64; 2], E>,
     ) -> Result<f64, E> {
         let Directions { key, before, frozen } = directions;
-        let (mut sum, mut seen) = (vec![0.0; w.len()], 0.0);
+        let mut sum = vec![0.0; w.len()];
+        let mut seen = 0.0;
         let mut sides = [w.to_vec(), w.to_vec()];
         for draw in 0..self.draws {
             let draw = seed::mix(key ^ u64::from(before * self.draws + draw));

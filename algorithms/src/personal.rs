@@ -193,7 +193,9 @@ impl Own {
 
 /// Places of tensors whose names match a pattern, places of the others, and how many scalars all have.
 fn divide(patterns: &[String], tensors: &[(String, usize)]) -> (Ranges, Ranges, usize) {
-    let (mut own, mut shared, mut length) = (Vec::new(), Vec::new(), 0);
+    let mut own = Vec::new();
+    let mut shared = Vec::new();
+    let mut length = 0;
     for (name, scalars) in tensors {
         let range = length..length + scalars;
         let personal = patterns.iter().any(|pattern| matches(pattern, name));
@@ -297,7 +299,8 @@ mod tests {
     #[test]
     fn personal_buffers_stay_with_their_worker_even_if_they_are_as_many_as_weights() {
         let named = |names: [&str; 2]| names.map(|name| (name.to_owned(), 2));
-        let (weights, buffers) = (named(["a.weight", "z.weight"]), named(["a.mean", "z.mean"]));
+        let weights = named(["a.weight", "z.weight"]);
+        let buffers = named(["a.mean", "z.mean"]);
         let own = |pattern: &str| Own::with_buffers(&[pattern.to_owned()], &weights, &buffers);
         let found = own("z.mean").unwrap().unwrap();
         assert!(
@@ -306,7 +309,8 @@ mod tests {
                 && own("*mean").unwrap().unwrap().has_all_buffers()
         );
         assert!(own("mean").unwrap_err().to_string().contains("z.mean"));
-        let (received, start) = (Arc::new(vec![0.5_f32; 4]), Arc::new(vec![0.0; 4]));
+        let received = Arc::new(vec![0.5_f32; 4]);
+        let start = Arc::new(vec![0.0; 4]);
         assert_eq!(found.merge_buffers(Some(&received), &Vectors::new()).as_ref(), Some(&received));
         let mut run = LocalRun::new(start, vec![9.0; 4], 1, 0.1);
         run.carried.insert(BUFFERS.to_owned(), Arc::new(vec![1.0, 2.0, 3.0, 4.0]));

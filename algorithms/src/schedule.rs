@@ -85,7 +85,8 @@ impl LearningRate {
         if t < self.warmup {
             return (t + 1) as f64 / (self.warmup + 1) as f64;
         }
-        let (t, rounds) = (t - self.warmup, rounds.saturating_sub(self.warmup).max(1));
+        let t = t - self.warmup;
+        let rounds = rounds.saturating_sub(self.warmup).max(1);
         self.schedule.factor(t, rounds)
     }
 }

@@ -143,7 +143,8 @@ pub fn across(layers: &[Layer], change: &[f64], kept: &[Directions]) -> Vec<f64>
 /// The layers of a network that has only fully connected ones, `NAME1`, `NAME2`, …, from its tensors in the order in
 /// which they lie in the flat vector; `None` if it has others.
 pub fn layers_of(tensors: &[(String, Vec<usize>)]) -> Option<Vec<Layer>> {
-    let (mut end, mut places) = (0, Vec::new());
+    let mut end = 0;
+    let mut places = Vec::new();
     for (name, shape) in tensors {
         let start = end;
         end += shape.iter().product::<usize>();

@@ -42,7 +42,8 @@ pub(crate) struct Args {
 
 /// Makes or renews the copy.
 pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
-    let (vectors, database) = (args.to.join("vectors"), args.to.join(DATABASE));
+    let vectors = args.to.join("vectors");
+    let database = args.to.join(DATABASE);
     let failed = |error: io::Error| Failure::new(Code::Create, format!("{}: {error}", args.to.display()));
     if args.to.join("holder").exists() {
         let text =

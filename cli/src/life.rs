@@ -40,7 +40,8 @@ pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
         Failure::new(code(error.as_ref()), crate::exit::chain(error.as_ref()))
     };
     let mut signals = Signals::new(args)?;
-    let (mut work, mut alive) = (pin!(work), pin!(notify::keep_alive()));
+    let mut work = pin!(work);
+    let mut alive = pin!(notify::keep_alive());
     let why = tokio::select! {
         biased;
         done = &mut work => {

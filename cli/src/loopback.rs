@@ -63,7 +63,8 @@ pub(crate) fn start(
     more: &[&str],
     token: Option<&str>,
 ) -> Result<Process, Failure> {
-    let (file, logs) = (folder.join(format!("{name}.toml")), folder.join("logs"));
+    let file = folder.join(format!("{name}.toml"));
+    let logs = folder.join("logs");
     std::fs::create_dir_all(&logs)
         .map_err(|error| Failure::new(Code::Create, format!("cannot create {}: {error}", logs.display())))?;
     let config = toml::to_string(config)

@@ -178,7 +178,8 @@ async fn serve(
     };
     // A relay never looks into a model.
     let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));
-    let (name, shutdown) = (above.name.clone(), stop.clone().cancelled_owned());
+    let name = above.name.clone();
+    let shutdown = stop.clone().cancelled_owned();
     let mut serving = pin!(::coordinator::serve_relay(config, host, listener, name, joining, shutdown));
     let refused = tokio::select! {
         biased;

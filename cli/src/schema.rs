@@ -46,7 +46,8 @@ pub(crate) struct Args {
 
 /// Describes, and agrees.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    let (mut told, mut notes) = (Vec::new(), Vec::new());
+    let mut told = Vec::new();
+    let mut notes = Vec::new();
     for file in &args.files {
         let (sites, of_file) = describe(args, file)?;
         told.extend(sites);

@@ -319,7 +319,8 @@ impl Fleet {
         if !changed {
             return;
         }
-        let (store, name) = (Arc::clone(&self.store), worker.to_owned());
+        let store = Arc::clone(&self.store);
+        let name = worker.to_owned();
         match tokio::task::spawn_blocking(move || store.set_quarantine(&name, on)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(worker, %error, "the quarantine is not durable"),

@@ -47,7 +47,8 @@ impl Measured {
     /// Mean loss and accuracy, as far as they are measured.
     pub(crate) fn scores(&self) -> AverageMetrics {
         if self.metrics.has_scores() {
-            let (loss, accuracy) = (self.metrics.value(LOSS), self.metrics.value(ACCURACY));
+            let loss = self.metrics.value(LOSS);
+            let accuracy = self.metrics.value(ACCURACY);
             return AverageMetrics { eval_loss: loss, eval_accuracy: accuracy };
         }
         self.evaluation.scores()

@@ -97,7 +97,8 @@ impl<'a> Retraining<'a> {
         record: &'a RunRecord,
         worker: &'a str,
     ) -> Result<Self, RetrainError> {
-        let (run, name) = (record.id.clone(), worker.to_owned());
+        let run = record.id.clone();
+        let name = worker.to_owned();
         if let Some(by) = &record.history.replaced_by {
             return Err(RetrainError::Replaced { run, by: by.clone() });
         }
@@ -139,7 +140,8 @@ impl<'a> Retraining<'a> {
         if from == 0 && record.is_given && !record.history.kept.contains_key(&0) {
             return Err(RetrainError::NoFirstWeights { run });
         }
-        let (needed, left) = (record.spec.cohort.min_updates, others(record, worker));
+        let needed = record.spec.cohort.min_updates;
+        let left = others(record, worker);
         if left < needed {
             return Err(RetrainError::TooFew { run, worker: name, needed, left });
         }
@@ -180,7 +182,8 @@ impl<'a> Retraining<'a> {
         fresh: Vectors,
         put: impl FnOnce(&Vectors) -> Result<BTreeMap<String, Digest>, StoreError>,
     ) -> Result<RunRecord, RecordError> {
-        let (old, from) = (self.record, self.from);
+        let old = self.record;
+        let from = self.from;
         let state = old.history.kept.get(&from).cloned().unwrap_or_default();
         let spec = self.spec();
         let mirrored = spec.make_algorithm()?.mirrored();
@@ -257,7 +260,8 @@ impl<'a> Retraining<'a> {
 
     /// Everything that remembers the worker all the same, a sentence each.
     pub(crate) fn remains(&self, runs: &[RunRecord], keep: bool) -> Vec<String> {
-        let (run, worker) = (&self.record.id, self.worker);
+        let run = &self.record.id;
+        let worker = self.worker;
         let mut remains = vec![
             format!("models of {run} that were exported, or that workers have fetched"),
             format!("the log and the metrics of {run}: names, counts, losses"),

@@ -24,7 +24,8 @@ pub fn vet(
     algorithm: &dyn Algorithm,
     length: usize,
 ) -> Result<UploadFacts, Refusal> {
-    let (folds, shapes) = (spec.folds(algorithm), spec.upload(algorithm, length));
+    let folds = spec.folds(algorithm);
+    let shapes = spec.upload(algorithm, length);
     let form = Form {
         shapes: &shapes,
         folds: &folds,
@@ -64,8 +65,10 @@ pub fn vet_local(
     algorithm: &dyn Algorithm,
     length: usize,
 ) -> Result<UploadFacts, Refusal> {
-    let (folds, shapes) = (spec.folds(algorithm), spec.upload(algorithm, length));
-    let (max_norm, lr) = (spec.vetting.max_norm, spec.lr(header.round));
+    let folds = spec.folds(algorithm);
+    let shapes = spec.upload(algorithm, length);
+    let max_norm = spec.vetting.max_norm;
+    let lr = spec.lr(header.round);
     let form = Form { shapes: &shapes, folds: &folds, max_norm, lr, element: ElementType::F32 };
     let facts = spec.fold_facts(vet_header(header, &form)?);
     for shape in &shapes {

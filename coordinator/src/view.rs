@@ -106,7 +106,8 @@ fn missing(record: &RunRecord, machine: &Machine, unfit: &BTreeMap<String, Strin
     }
     let missing = machine.missing();
     if let (Some(replaced), [_, ..]) = (&record.history.replaces, missing.as_slice()) {
-        let (run, patience) = (&replaced.run, machine.rules().deadline_ms / 1_000);
+        let run = &replaced.run;
+        let patience = machine.rules().deadline_ms / 1_000;
         return format!("waits up to {patience} s for workers of {run}: {}", missing.join(", "));
     }
     if let Some((worker, why)) = unfit.first_key_value() {
@@ -135,7 +136,8 @@ fn who_is_missing(machine: &Machine) -> String {
         let names: Vec<&str> = workers.into_iter().take(MISSING).map(String::as_str).collect();
         format!("{}{more}", names.join(", "))
     };
-    let (rules, members) = (machine.rules(), machine.members());
+    let rules = machine.rules();
+    let members = machine.members();
     let needed = if members.is_empty() { rules.min_workers } else { rules.min_updates };
     let away =
         members.iter().filter(|worker| !machine.is_connected(worker)).take(MISSING + 1).collect::<Vec<_>>();
@@ -284,7 +286,8 @@ pub(crate) fn progress(progress: &v1::Progress) -> String {
 /// One log line for an event, as people read it, with its fields as JSON in `facts`: what an operator must act on is
 /// a warning.
 pub(crate) fn log_event(run: &str, event: &RunEvent) {
-    let (line, facts) = (page::events::line(event), serde_json::to_string(event).unwrap_or_default());
+    let line = page::events::line(event);
+    let facts = serde_json::to_string(event).unwrap_or_default();
     match event {
         RunEvent::UpdateRejected { .. }
         | RunEvent::WorkerDeclined { .. }

@@ -94,7 +94,8 @@ impl Rows {
     }
 
     fn measure(&self) -> Normalisation {
-        let (dimension, count) = (self.features.len(), self.labels.len() as f64);
+        let dimension = self.features.len();
+        let count = self.labels.len() as f64;
         let mean_of = |value: &dyn Fn(usize, f32) -> f64| {
             let mut sums = vec![0.0; dimension];
             for row in self.values.chunks_exact(dimension) {

@@ -104,7 +104,8 @@ pub(crate) trait NamedImages: Reader {
     fn schema_of(&self, normalisation: &Normalisation) -> Result<ImageSchema, DataError> {
         let Frame { shape: Pixels { channels, height, width }, fit, bits } = self.frame()?;
         let wide = |numbers: &[f32]| numbers.iter().map(|x| f64::from(*x)).collect();
-        let (mean, std) = (wide(&normalisation.mean), wide(&normalisation.std));
+        let mean = wide(&normalisation.mean);
+        let std = wide(&normalisation.std);
         Ok(ImageSchema { classes: self.classes()?, channels, height, width, fit, bits, mean, std })
     }
 }

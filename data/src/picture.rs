@@ -305,7 +305,8 @@ impl Frame {
     }
 
     fn scaled(&self, image: DynamicImage) -> DynamicImage {
-        let (width, height) = (self.shape.width as u32, self.shape.height as u32);
+        let width = self.shape.width as u32;
+        let height = self.shape.height as u32;
         if (image.width(), image.height()) == (width, height) {
             return image;
         }
@@ -334,7 +335,8 @@ impl Frame {
                 let image = by(ratios[0].min(ratios[1]));
                 let mut ground = DynamicImage::new(width, height, image.color());
                 let place = |to: u32, from: u32| i64::from(to.saturating_sub(from) / 2);
-                let (x, y) = (place(width, image.width()), place(height, image.height()));
+                let x = place(width, image.width());
+                let y = place(height, image.height());
                 image::imageops::overlay(&mut ground, &image, x, y);
                 ground
             }
@@ -399,7 +401,8 @@ fn decode_like(
     };
     let mut pixels = vec![0; total];
     let slots = pixels.par_chunks_exact_mut(length).enumerate();
-    let (has_other, several) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let has_other = AtomicBool::new(false);
+    let several = AtomicUsize::new(0);
     let is_like = |bytes: &[u8]| {
         let Some(due) = due else { return true };
         // A damaged one is like any: decoding it says what is wrong.

@@ -52,7 +52,8 @@ pub(crate) fn shuffle<T>(items: &mut [T], rng: &mut Rng) {
 /// Standard normal by Marsaglia's polar method.
 pub(crate) fn normal(rng: &mut Rng) -> f64 {
     loop {
-        let (u, v) = (2.0 * uniform(rng) - 1.0, 2.0 * uniform(rng) - 1.0);
+        let u = 2.0 * uniform(rng) - 1.0;
+        let v = 2.0 * uniform(rng) - 1.0;
         let s = u * u + v * v;
         if s > 0.0 && s < 1.0 {
             return u * libm::sqrt(-2.0 * libm::log(s) / s);

@@ -265,7 +265,8 @@ impl Source {
             let mut all = Leaf::read(path)?;
             let schema = run.schema.clone().map_or_else(|| all.schema(run, path), Ok)?;
             let run = DataSpec { schema: Some(schema), ..run.clone() };
-            let (train, test) = (all.split(&run, Split::Train, path)?, all.split(&run, Split::Test, path)?);
+            let train = all.split(&run, Split::Train, path)?;
+            let test = all.split(&run, Split::Test, path)?;
             return Ok(Both { train, test, notes: Vec::new() });
         }
         let Self::Table(source) = self else {
@@ -287,7 +288,8 @@ impl Source {
                 let schema = run.schema.clone().map_or_else(own, Ok::<_, DataError>)?;
                 return Ok(Both { train: train.read_by(Some(schema)), test, notes: Vec::new() });
             }
-            let (train, test) = (self.load_as(run, Split::Train)?, self.load_as(run, Split::Test)?);
+            let train = self.load_as(run, Split::Train)?;
+            let test = self.load_as(run, Split::Test)?;
             let schema = run.schema.clone();
             return Ok(Both { train: train.read_by(schema), test, notes: Vec::new() });
         };
@@ -406,7 +408,8 @@ impl Source {
             return Err(DataError::Config { key: "path", value: problem, expected });
         }
         let (sums, squares) = images::sums(*shape, bytes).into_iter().unzip();
-        let (images, count) = (folder.schema_of(train.normalisation())?, train.len() as u64);
+        let images = folder.schema_of(train.normalisation())?;
+        let count = train.len() as u64;
         Ok(Some(ImageSite { site: site.to_owned(), images, count, sums, squares }))
     }
 

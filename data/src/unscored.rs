@@ -176,7 +176,8 @@ impl NewLines {
             return Err(DataError::malformed(path, format!("{} lines", lines.len()), expected));
         }
         let numbers = Numbers::new(schema);
-        let (mut tokens, mut ends) = (Vec::new(), Vec::new());
+        let mut tokens = Vec::new();
+        let mut ends = Vec::new();
         for (at, line) in lines.iter().enumerate() {
             let skipped = line.chars().count().saturating_sub(sequence);
             tokens.extend(line.chars().skip(skipped).map(|character| numbers.of(character)));

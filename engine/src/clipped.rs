@@ -70,7 +70,9 @@ pub(super) fn shard_gradient(
     if let Some((grads, norms)) = tape.clipped(&logits, slope, shard.size, clip)? {
         return Ok((tally, grads, norms));
     }
-    let (mut tally, mut sum, mut norms) = (Tally::default(), Gradients::default(), Vec::new());
+    let mut tally = Tally::default();
+    let mut sum = Gradients::default();
+    let mut norms = Vec::new();
     for one in shard.examples() {
         let (loss, tape, logits, slope) = forward(trained, one)?;
         let grads = tape.gradients(&logits, slope)?;

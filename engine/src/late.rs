@@ -74,7 +74,8 @@ impl Late {
                 [&joined[0][..], &joined[1][..]]
             }
         };
-        let (height, width) = (self.rows, self.columns);
+        let height = self.rows;
+        let width = self.columns;
         runner.split(to, width, |rows, to| {
             product(
                 [rows.len(), width, right.len() / width],

@@ -253,7 +253,8 @@ impl Model {
             return Ok(Clipped { outcome: NOTHING, norms: vec![0.0; batch.size] });
         };
         let predictions = task.check(batch)?;
-        let (mut total, mut norms) = (Tally::default(), Vec::with_capacity(batch.size));
+        let mut total = Tally::default();
+        let mut norms = Vec::with_capacity(batch.size);
         lend(w, |w| {
             let params = Params::tracked(&self.layout, w);
             let mut all = Gradients::default();

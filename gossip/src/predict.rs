@@ -15,7 +15,8 @@ pub fn kappa(lambda: f64) -> f64 {
         return f64::INFINITY;
     }
     let terms = (50.0 / (1.0 - lambda)).clamp(1_000.0, 5e7) as u64;
-    let (mut sum, mut largest) = (0.0, 1.0_f64);
+    let mut sum = 0.0;
+    let mut largest = 1.0_f64;
     for t in 1..=terms {
         sum = lambda * sum + 1.0 / t as f64;
         largest = largest.max(t as f64 * sum);
@@ -82,7 +83,8 @@ impl Pilot {
 pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> Option<f64> {
     let n = schedule.nodes();
     let square = pilot.gram.len() == n && pilot.gram.iter().all(|row| row.len() == n);
-    let (rounds, repeats) = (schedule.period()?, repeats.max(1));
+    let rounds = schedule.period()?;
+    let repeats = repeats.max(1);
     let even = (0..schedule.period()?)
         .all(|round| schedule.mixing(round).row_sums().iter().all(|sum| (sum - 1.0).abs() < 1e-9));
     if !square || !even || n == 0 {
@@ -97,7 +99,9 @@ pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> O
     };
     let identity = centred(Dense::identity(n));
     // Deviation after a round is `step(deviation + change)`; over one cycle an affine map.
-    let (mut map, mut drift, mut noise) = (identity.clone(), Dense::zeros(n), Dense::zeros(n));
+    let mut map = identity.clone();
+    let mut drift = Dense::zeros(n);
+    let mut noise = Dense::zeros(n);
     for round in 0..rounds {
         map = step(round, &map);
         drift = step(round, &drift.plus(&identity));

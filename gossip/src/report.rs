@@ -53,7 +53,10 @@ pub struct MixingSetup {
 impl MixingSetup {
     /// A setup of which only the mode is known: one mixing step a round, no loss, with ledger.
     pub fn new(mode: Mode) -> Self {
-        let (rounds, step, smoothness, pilot) = (None, None, None, None);
+        let rounds = None;
+        let step = None;
+        let smoothness = None;
+        let pilot = None;
         let message = Bytes { per_parameter: 4.0, fixed: 0.0 };
         Self { mode, repeats: 1, rounds, step, smoothness, loss: 0.0, ledger: true, pilot, message }
     }
@@ -65,7 +68,7 @@ pub struct Report {
     /// `kind` of the topology.
     pub topology: String,
     /// Facts known of the run.
-    pub setup: MixingSetup,
+    pub plan: MixingSetup,
     /// Facts of the schedule; rates are per mixing step.
     pub analysis: Analysis,
     /// `λ^Q`: factor by which disagreement shrinks in a round.
@@ -103,14 +106,14 @@ pub struct Bytes {
 
 impl Report {
     /// The report of a schedule in a setup. `O(n³)` in time, for twice the nodes as well.
-    pub fn new(schedule: &Schedule, setup: MixingSetup) -> Self {
+    pub fn new(schedule: &Schedule, plan: MixingSetup) -> Self {
         let analysis = analyse(schedule);
-        let repeats = setup.repeats.max(1);
+        let repeats = plan.repeats.max(1);
         let lambda_round = libm::pow(analysis.lambda, repeats as f64);
         let finite = |value: f64| Some(value).filter(|value| value.is_finite());
         let factor = finite(topology_factor(analysis.nodes, lambda_round));
         let messages = analysis.messages_mean * repeats as f64;
-        let mass = if setup.mode == Mode::Push { 8.0 } else { 0.0 };
+        let mass = if plan.mode == Mode::Push { 8.0 } else { 0.0 };
         // After the rounds of an exact schedule nothing is left, however large the factor.
         let rounds_to = |factor| match analysis.exact_after {
             Some(rounds) => Some(rounds.div_ceil(repeats)),
@@ -124,16 +127,16 @@ impl Report {
             rounds_to_1e2: rounds_to(1e-2),
             rounds_to_1e3: rounds_to(1e-3),
             bytes: Bytes {
-                per_parameter: setup.message.per_parameter * messages,
-                fixed: (setup.message.fixed + mass) * messages,
+                per_parameter: plan.message.per_parameter * messages,
+                fixed: (plan.message.fixed + mass) * messages,
             },
-            consensus_distance: setup.pilot.as_ref().and_then(|p| consensus_distance(schedule, repeats, p)),
-            safe_step: setup.smoothness.map(|smoothness| safe_step(analysis.delta.inf_w, smoothness)),
+            consensus_distance: plan.pilot.as_ref().and_then(|p| consensus_distance(schedule, repeats, p)),
+            safe_step: plan.smoothness.map(|smoothness| safe_step(analysis.delta.inf_w, smoothness)),
             topology_factor: factor,
             doubling: factor.and_then(|factor| Some(doubled(schedule, repeats)? / factor)),
             findings: Vec::new(),
             analysis,
-            setup,
+            plan,
         };
         report.findings = findings::find(&report);
         report
@@ -146,7 +149,7 @@ impl Report {
 
     /// Rounds until loss without a ledger makes the run diverge, if that is what is planned.
     fn loss_horizon(&self) -> Option<u64> {
-        let MixingSetup { loss, ledger, step, smoothness, mode, .. } = &self.setup;
+        let MixingSetup { loss, ledger, step, smoothness, mode, .. } = &self.plan;
         if *ledger || *mode != Mode::Push {
             return None;
         }

@@ -18,7 +18,8 @@ pub fn sketch<T: Scalar>(seed: u64, x: &[T]) -> Vec<f32> {
     for part in x.chunks(5) {
         let mut word = stream.word();
         for x in part {
-            let (bucket, sign) = ((word & 0x3ff) as usize, word & 0x400);
+            let bucket = (word & 0x3ff) as usize;
+            let sign = word & 0x400;
             buckets[bucket] += if sign == 0 { x.wide() } else { -x.wide() };
             word >>= 11;
         }

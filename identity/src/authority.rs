@@ -102,7 +102,8 @@ impl Authority {
             return Err("the key does not belong to the certificate".into());
         }
         let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
-        let (since, until) = (seconds(parsed.validity().not_before), seconds(parsed.validity().not_after));
+        let since = seconds(parsed.validity().not_before);
+        let until = seconds(parsed.validity().not_after);
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|error| error.to_string())?;
         Ok(Self { certificate, issuer, since, until })
     }
@@ -212,7 +213,8 @@ impl Authority {
             params.subject_alt_names.push(host_name(host)?);
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let (serves, calls) = (ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth);
+        let serves = ExtendedKeyUsagePurpose::ServerAuth;
+        let calls = ExtendedKeyUsagePurpose::ClientAuth;
         params.extended_key_usages = match role {
             Role::Coordinator => vec![serves],
             Role::Worker | Role::Operator | Role::Observer | Role::Relay => vec![calls],

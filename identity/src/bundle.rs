@@ -244,7 +244,8 @@ pub(crate) fn read(file: &Path) -> Result<(String, Vec<CertificateDer<'static>>)
     files::refuse_large(file).map_err(|error| file_error(file, &error))?;
     let text = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
     let metadata = fs::metadata(file).map_err(|error| file_error(file, &error))?;
-    let (mode, group) = (metadata.mode() & 0o777, metadata.gid());
+    let mode = metadata.mode() & 0o777;
+    let group = metadata.gid();
     if !is_private(mode, group, &trusted_groups(metadata.uid())) {
         return Err(BundleError::Readable { file: file.to_owned(), mode, group });
     }
@@ -256,7 +257,8 @@ pub(crate) fn read(file: &Path) -> Result<(String, Vec<CertificateDer<'static>>)
 
 /// Whether a file is for its owner alone, or for its group as well if that is one of the `trusted`.
 fn is_private(mode: u32, group: u32, trusted: &[u32]) -> bool {
-    let (for_group, for_others) = (mode & 0o070 != 0, mode & 0o007 != 0);
+    let for_group = mode & 0o070 != 0;
+    let for_others = mode & 0o007 != 0;
     !for_others && (!for_group || trusted.contains(&group))
 }
 

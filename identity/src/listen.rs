@@ -106,7 +106,9 @@ pub async fn accept<L: Listen, C: Send + 'static, E: Display + Send + 'static, O
                 continue;
             }
         };
-        let (opening, complain, ready) = (open(io, address), complain.clone(), ready.clone());
+        let opening = open(io, address);
+        let complain = complain.clone();
+        let ready = ready.clone();
         tokio::spawn(async move {
             let opened = timeout(handshakes.within, opening).await;
             drop(place);

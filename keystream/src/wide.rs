@@ -58,7 +58,8 @@ pub(crate) fn apply<W: Word>(key: &[u8; 32], block: u64, words: &mut [W], sign: 
     #[cfg(target_arch = "x86_64")]
     // SAFETY: the machine has the instructions.
     unsafe {
-        let (key, words) = (words_of(key), &mut words[..whole]);
+        let key = words_of(key);
+        let words = &mut words[..whole];
         match sign {
             Sign::Plus => x86::apply::<W, true>(&key, block, words),
             Sign::Minus => x86::apply::<W, false>(&key, block, words),
@@ -244,7 +245,8 @@ mod x86 {
         for i in 0..8 {
             x[4 + i] = _mm512_set1_epi32(key[i] as i32);
         }
-        let (low, high) = (_mm512_set1_epi32(counter as i32), _mm512_set1_epi32((counter >> 32) as i32));
+        let low = _mm512_set1_epi32(counter as i32);
+        let high = _mm512_set1_epi32((counter >> 32) as i32);
         x[12] = _mm512_add_epi32(low, load(&PLACES));
         let has_carry = _mm512_cmplt_epu32_mask(x[12], low);
         x[13] = _mm512_mask_add_epi32(high, has_carry, high, _mm512_set1_epi32(1));
@@ -299,7 +301,8 @@ mod x86 {
     #[target_feature(enable = "avx512f")]
     pub(super) fn apply<W: Word, const PLUS: bool>(key: &[u32; 8], block: u64, words: &mut [W]) {
         let mut columns_of = [0; SHEAF];
-        let (sheaf, row) = (size_of_val(&columns_of) / size_of::<W>(), size_of::<__m512i>() / size_of::<W>());
+        let sheaf = size_of_val(&columns_of) / size_of::<W>();
+        let row = size_of::<__m512i>() / size_of::<W>();
         let mut counter = block;
         for words in words.chunks_exact_mut(sheaf) {
             columns(key, counter, 0, &mut columns_of);
@@ -339,14 +342,16 @@ mod x86 {
     fn transpose(x: &[__m512i; WORDS]) -> [__m512i; LANES] {
         let mut pairs = *x;
         for i in 0..8 {
-            let (a, b) = (x[2 * i], x[2 * i + 1]);
+            let a = x[2 * i];
+            let b = x[2 * i + 1];
             (pairs[2 * i], pairs[2 * i + 1]) = (_mm512_unpacklo_epi32(a, b), _mm512_unpackhi_epi32(a, b));
         }
         // Four words of a block in each quarter of a register.
         let mut fours = pairs;
         for i in 0..4 {
             for half in 0..2 {
-                let (a, b) = (pairs[4 * i + half], pairs[4 * i + 2 + half]);
+                let a = pairs[4 * i + half];
+                let b = pairs[4 * i + 2 + half];
                 fours[4 * i + 2 * half] = _mm512_unpacklo_epi64(a, b);
                 fours[4 * i + 2 * half + 1] = _mm512_unpackhi_epi64(a, b);
             }

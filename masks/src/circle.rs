@@ -143,7 +143,8 @@ impl Circle {
 
     /// Neighbours on a ring, in no order.
     fn beside(&self, index: usize) -> impl Iterator<Item = usize> {
-        let (n, at) = (self.order.len(), self.places[index]);
+        let n = self.order.len();
+        let at = self.places[index];
         let both =
             move |distance: usize| [self.order[(at + distance) % n], self.order[(at + n - distance) % n]];
         (1..=self.sizes.degree / 2).flat_map(both)
@@ -181,7 +182,8 @@ impl Circle {
             let there = self.beside(*index).filter(|other| set.contains(other)).count();
             // Whoever cuts the ring leaves somebody with hardly more than half of the neighbours.
             if 4 * there < 3 * self.sizes.degree {
-                let (worker, degree) = (self.name(*index).into(), self.sizes.degree);
+                let worker = self.name(*index).into();
+                let degree = self.sizes.degree;
                 return Err(Objection::CutOff { worker, there, degree });
             }
         }

@@ -79,6 +79,7 @@ fn check_votes(
             return Err(Objection::BadVote { worker: circle.name(index).into() });
         }
     }
-    let (there, threshold) = (votes.len(), circle.sizes().threshold());
+    let there = votes.len();
+    let threshold = circle.sizes().threshold();
     if there < threshold { Err(Objection::FewVotes { there, threshold }) } else { Ok(()) }
 }

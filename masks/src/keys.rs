@@ -35,7 +35,8 @@ impl MaskKey {
     /// which anybody could read the masks.
     pub fn pair(&self, theirs: &Digest, federation: &FederationSecret) -> Option<Digest> {
         let shared = self.secret.diffie_hellman(&PublicKey::from(*theirs));
-        let (smaller, larger) = (self.public.min(*theirs), self.public.max(*theirs));
+        let smaller = self.public.min(*theirs);
+        let larger = self.public.max(*theirs);
         let facts =
             Facts::default().bytes(shared.as_bytes()).bytes(&smaller).bytes(&larger).bytes(&federation.0);
         shared.was_contributory().then(|| derive("pair", facts.as_bytes()))

@@ -73,7 +73,8 @@ pub struct Owner {
 impl Owner {
     /// Refuses a circle that does not hide this worker well enough; gives the members that it meets for the first time.
     fn check(&self, circle: &Circle, me: usize) -> Result<BTreeMap<String, Digest>, Objection> {
-        let (members, floor) = (circle.members().len(), self.least.max(2));
+        let members = circle.members().len();
+        let floor = self.least.max(2);
         // Fewer could not bear that many on the coordinator's side; three of three is the smallest that hides anybody.
         let smallest = if members > crate::sizes::COMPLETE_MAX { 10 * (floor - 2) } else { 3 * floor - 5 };
         if circle.least() < floor || (members < smallest && (members, floor) != (3, 3)) {

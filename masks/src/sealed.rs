@@ -113,7 +113,8 @@ impl<'a> Sealed<'a> {
 
     /// Checks the length.
     pub fn read(circle: &Circle, bytes: &'a [u8]) -> Result<Self, Objection> {
-        let (found, expected) = (bytes.len(), Self::length(circle));
+        let found = bytes.len();
+        let expected = Self::length(circle);
         let sealed = Self { bytes, degree: circle.sizes().degree };
         if found == expected { Ok(sealed) } else { Err(Objection::Length { found, expected }) }
     }
@@ -169,7 +170,8 @@ pub(crate) fn unbundle<'a>(
         if lacks_neighbours(circle, *index, set) { pairs_length(circle) } else { 0 }
     };
     let lengths: Vec<usize> = set.iter().map(pairs).collect();
-    let (found, expected) = (bytes.len(), lengths.iter().map(|length| SALT + OWN + length).sum::<usize>());
+    let found = bytes.len();
+    let expected = lengths.iter().map(|length| SALT + OWN + length).sum::<usize>();
     if found != expected {
         return Err(Objection::Length { found, expected });
     }
@@ -190,7 +192,8 @@ pub(crate) fn unbundle<'a>(
 
 /// Shares of a helper, one for each wanted secret.
 pub(crate) fn read_shares(bytes: &[u8], wanted: usize) -> Result<&[Digest], Objection> {
-    let (found, expected) = (bytes.len(), SHARE * wanted);
+    let found = bytes.len();
+    let expected = SHARE * wanted;
     let (shares, _) = bytes.as_chunks();
     if found == expected { Ok(shares) } else { Err(Objection::Length { found, expected }) }
 }

@@ -65,7 +65,8 @@ impl<'a> Seat<'a> {
 
     /// Masks of an update, and what is uploaded behind it.
     pub(crate) fn mask(&self, secret: &UploadSecret) -> Result<Masked, Objection> {
-        let (circle, id) = (self.circle, self.circle.id());
+        let circle = self.circle;
+        let id = self.circle.id();
         let around = circle.neighbours(self.index);
         let mut seeds: Vec<Digest> = vec![keyed(&secret.0, "own", id)];
         let mut masks = Masks::default();

@@ -20,7 +20,8 @@ fn double(bytes: &Digest) -> Digest {
 
 /// Multiplies each secret byte by a public number.
 fn times(bytes: &Digest, public: u8) -> Digest {
-    let (mut product, mut power) = ([0; 32], *bytes);
+    let mut product = [0; 32];
+    let mut power = *bytes;
     for bit in 0..8 {
         if (public >> bit) & 1 == 1 {
             product = add(&product, &power);
@@ -61,7 +62,8 @@ impl Weights {
         let weight = |&helper: &usize| {
             let others = helpers.iter().filter(|other| **other != helper);
             others.fold(1, |weight, other| {
-                let (here, there) = (helper as u8 + 1, *other as u8 + 1);
+                let here = helper as u8 + 1;
+                let there = *other as u8 + 1;
                 product(weight, product(there, inverse(there ^ here)))
             })
         };

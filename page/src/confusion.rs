@@ -11,7 +11,8 @@ const SHOWN: usize = 20;
 /// Draws `counts`, row-major by label, as SVG; `names` are those of the classes.
 pub fn svg(title: &str, names: &[String], counts: &[u64]) -> String {
     let side = names.len() * CELL;
-    let (width, height) = (NAME + side + 20, NAME + side + 20);
+    let width = NAME + side + 20;
+    let height = NAME + side + 20;
     let short = |name: &String| -> String {
         let more = if name.chars().count() > SHOWN { "…" } else { "" };
         name.chars().take(SHOWN).chain(more.chars()).collect()

@@ -197,7 +197,8 @@ pub fn detail_text(detail: &RunDetail) -> String {
 /// Examples that the counted updates of a run have asked its provider for, if it has one.
 fn queries(spec: &str, metrics: &[Metrics]) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok()?;
-    let (price, update) = (spec.queries()?, spec.queries_of_update()?);
+    let price = spec.queries()?;
+    let update = spec.queries_of_update()?;
     let updates: u64 = metrics.iter().map(|line| line.participants as u64).sum();
     let asked = metrics.iter().try_fold(0_u64, |sum, line| {
         Some(sum.saturating_add(update(line.round)?.saturating_mul(line.participants as u64)))

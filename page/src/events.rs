@@ -194,7 +194,8 @@ fn metrics_line(metrics: &Metrics) -> String {
     }
     parts.push(count(metrics.participants, "update"));
     if let Some(asynchronous) = &metrics.asynchronous {
-        let (mean, most) = (asynchronous.mean_staleness, asynchronous.max_staleness);
+        let mean = asynchronous.mean_staleness;
+        let most = asynchronous.max_staleness;
         parts.push(format!(
             "staleness {mean:.1} (at most {most}), {:.2} updates/s",
             asynchronous.updates_per_s

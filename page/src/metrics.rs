@@ -92,7 +92,8 @@ pub fn text(series: Vec<Series>, usage: &Usage) -> String {
 fn of_process(usage: &Usage) -> [Series; 5] {
     let one = |name, kind, help, value| Series::new(name, kind, help).with(Vec::new(), value);
     let resident = usage.resident_bytes.map(|bytes| bytes as f64);
-    let (open, most) = (usage.open_files.map(|n| n as f64), usage.open_files_max.map(|n| n as f64));
+    let open = usage.open_files.map(|n| n as f64);
+    let most = usage.open_files_max.map(|n| n as f64);
     [
         one("process_resident_memory_bytes", Kind::Gauge, "Resident memory", resident),
         one("process_cpu_seconds", Kind::Counter, "Processor time, user and system", usage.cpu_seconds),

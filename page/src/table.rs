@@ -82,7 +82,10 @@ pub fn instant(seconds: u64) -> String {
     at.map_or_else(
         || seconds.to_string(),
         |at| {
-            let (date, h, m, s) = (at.date(), at.hour(), at.minute(), at.second());
+            let date = at.date();
+            let h = at.hour();
+            let m = at.minute();
+            let s = at.second();
             format!("{date} {h:02}:{m:02}:{s:02}Z")
         },
     )

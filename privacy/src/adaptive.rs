@@ -28,7 +28,8 @@ impl QuantileClip {
     /// # Errors
     /// If the count alone costs as much: `2·count_noise` must exceed `total`.
     pub fn split(total: NoiseMultiplier, count_noise: Positive) -> Result<NoiseMultiplier, ParameterError> {
-        let (z, counts) = (total.get(), 2.0 * count_noise.get());
+        let z = total.get();
+        let counts = 2.0 * count_noise.get();
         require(counts > z, "count_noise", count_noise.get(), "more than half the noise multiplier")?;
         NoiseMultiplier::new((z.powi(-2) - counts.powi(-2)).powf(-0.5))
     }

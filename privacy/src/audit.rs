@@ -51,7 +51,8 @@ pub fn distinguish(
         half.sort_by(f64::total_cmp);
         half
     };
-    let (choose, judge) = ([half(with, 0), half(without, 0)], [half(with, 1), half(without, 1)]);
+    let choose = [half(with, 0), half(without, 0)];
+    let judge = [half(with, 1), half(without, 1)];
     let mut candidates: Vec<f64> = choose.concat();
     candidates.sort_by(f64::total_cmp);
     let stride = candidates.len().div_ceil(THRESHOLDS);
@@ -88,7 +89,8 @@ impl Rates {
     /// `P(E) ≤ e^ε Q(E) + δ` for the event and its complement, both ways.
     fn epsilon(&self, delta: f64) -> f64 {
         let one = |least: f64, most: f64| ((least - delta).max(0.0) / most).ln();
-        let (p, q) = (self.with, self.without);
+        let p = self.with;
+        let q = self.without;
         one(p.0, q.1).max(one(1.0 - q.1, 1.0 - p.0)).max(one(q.0, p.1)).max(one(1.0 - p.1, 1.0 - q.0))
     }
 
@@ -145,9 +147,11 @@ impl Guesses {
     /// Nasr and Jagielski 2023, theorem 5.2, as in their reference code).
     pub fn p_value(self, epsilon: f64, delta: f64) -> f64 {
         let q = 1.0 / (1.0 + (-epsilon).exp());
-        let (r, v) = (self.made, self.right.min(self.made));
+        let r = self.made;
+        let v = self.right.min(self.made);
         let tail = if v == 0 { 1.0 } else { binomial_tail(r, q, v - 1) };
-        let (mut sum, mut alpha) = (0.0, 0.0_f64);
+        let mut sum = 0.0;
+        let mut alpha = 0.0_f64;
         for i in 1..=v {
             let k = (v - i) as f64;
             let ln = ln_binomial(r as f64, k) + k * q.ln() + (r as f64 - k) * (-q).ln_1p();
@@ -190,8 +194,11 @@ impl Guesses {
     /// To throw a canary's coin again makes a right guess wrong and takes one from the right ones, so that
     /// `h_i ≥ Φ(Φ⁻¹(r_{i+1}) − μ)`; and all of `r_0 + h_0` is `made / m`.
     fn impossible(self, mu: f64, fail: f64) -> bool {
-        let (m, made, right) = (self.canaries as f64, self.made as f64, self.right as f64);
-        let (mut r, mut h) = (fail * right / m, fail * (made - right) / m);
+        let m = self.canaries as f64;
+        let made = self.made as f64;
+        let right = self.right as f64;
+        let mut r = fail * right / m;
+        let mut h = fail * (made - right) / m;
         for i in (0..self.right).rev() {
             if r + h > made / m {
                 return true;

@@ -106,7 +106,8 @@ impl CorrelatedNoise {
                 let buffers = Buffers::new(weights, decays, base);
                 let sensitivity = buffers.sensitivity(grid, *participation, dimensions);
                 let deviation = noise.get() * sensitivity / strategy.sensitivity();
-                let (sampler, rounds) = (sampler(deviation, noise)?, participation.rounds.get());
+                let sampler = sampler(deviation, noise)?;
+                let rounds = participation.rounds.get();
                 Ok(Self { sampler, rounds, form: Form::Buffered(buffers) })
             }
             Strategy::Toeplitz { factor, participation } => {
@@ -219,7 +220,8 @@ fn sampler(deviation: f64, noise: NoiseMultiplier) -> Result<Sampler, ParameterE
 /// The difference of the noise of two successive prefix sums: the node that ends here, less the smaller
 /// ones that it covers.
 fn tree(before: u64, longest: u64, fresh: impl Fn(u64) -> Vec<i64>) -> Vec<i64> {
-    let (epoch, at) = (before / longest, before % longest + 1);
+    let epoch = before / longest;
+    let at = before % longest + 1;
     let node = |level: u32, index: u64| fresh(epoch << 38 | u64::from(level) << 32 | index);
     let level = at.trailing_zeros();
     let mut noise = node(level, at >> level);
@@ -235,7 +237,8 @@ fn toeplitz(coefficients: &[i64], past: &[Vec<i64>], mut noise: Vec<i64>) -> Vec
     for (c, e) in coefficients[1..].iter().zip(past) {
         noise.iter_mut().zip(e).for_each(|(noise, e)| *noise -= c * e);
     }
-    let (bits, half) = (coefficients[0].trailing_zeros(), coefficients[0] >> 1);
+    let bits = coefficients[0].trailing_zeros();
+    let half = coefficients[0] >> 1;
     for noise in &mut noise {
         *noise = (*noise + half) >> bits;
     }

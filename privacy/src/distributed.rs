@@ -9,13 +9,17 @@ use crate::Mechanism;
 pub(crate) fn divergence(mechanism: &Mechanism, far: f64) -> Option<Box<dyn Fn(u32) -> f64>> {
     match *mechanism {
         Mechanism::Skellam { variance, l1, l2 } => {
-            let (variance, l1, l2) = (variance.get(), far * l1.get(), far * l2.get());
+            let variance = variance.get();
+            let l1 = far * l1.get();
+            let l2 = far * l2.get();
             Some(Box::new(move |order| skellam(variance, l1, l2, f64::from(order))))
         }
         Mechanism::DistributedDiscreteGaussian { shares, deviation, dimensions, l1, l2 } => {
             let scale = (shares.get() as f64).sqrt() * deviation.get();
-            let (l1, l2) = (far * l1.get() / scale, far * l2.get() / scale);
-            let (tau, dimensions) = (tau(shares.get(), deviation.get()), dimensions.get() as f64);
+            let l1 = far * l1.get() / scale;
+            let l2 = far * l2.get() / scale;
+            let tau = tau(shares.get(), deviation.get());
+            let dimensions = dimensions.get() as f64;
             Some(Box::new(move |order| discrete_gaussian(tau, dimensions, l1, l2, f64::from(order))))
         }
         _ => None,

@@ -30,7 +30,8 @@ pub(crate) fn ln_moments(rate: f64, noise: f64) -> Box<dyn Fn(u32) -> f64> {
             let size = if j == 2 {
                 simple.min(4.0_f64.ln() + ln_exp_m1(divergence(2.0)))
             } else if order <= MOST_EXACT {
-                let (low, high) = (central[(j / 2) as usize], central[j.div_ceil(2) as usize]);
+                let low = central[(j / 2) as usize];
+                let high = central[j.div_ceil(2) as usize];
                 simple.min(4.0_f64.ln() + 0.5 * (low + high))
             } else {
                 simple

@@ -94,7 +94,8 @@ impl Gate {
     pub fn admit(&self, ledger: &Ledger, event: &Event) -> Result<Report, GateError> {
         let mut next = ledger.clone();
         next.record(event.clone())?;
-        let (budget, after) = (self.budget, self.epsilon(&next));
+        let budget = self.budget;
+        let after = self.epsilon(&next);
         if let Rule::Filter { measure } = self.rule {
             let filter = Filter::new(budget, measure).map_err(FilterError::Parameter);
             filter
@@ -132,7 +133,8 @@ impl Gate {
             return Ok(0);
         }
         let doublings = (1..53).take_while(|power| fits(1 << power)).count();
-        let (mut low, mut high) = (1_u64 << doublings, 2_u64 << doublings);
+        let mut low = 1_u64 << doublings;
+        let mut high = 2_u64 << doublings;
         while high - low > 1 {
             let middle = low + (high - low) / 2;
             if fits(middle) { low = middle } else { high = middle }

@@ -220,7 +220,8 @@ impl Grid {
     /// # Errors
     /// If it is not.
     pub fn check(self, parts: &[&[f32]]) -> Result<(), OffGrid> {
-        let (inverse, exponent) = (exp2(-self.exponent), self.exponent);
+        let inverse = exp2(-self.exponent);
+        let exponent = self.exponent;
         let mut square = 0_u128;
         let mut before = 0;
         for part in parts {
@@ -284,7 +285,8 @@ impl Grid {
         unit: f64,
         values: &mut [f32],
     ) {
-        let (inverse, noise) = (exp2(-self.exponent), &noise[..values.len()]);
+        let inverse = exp2(-self.exponent);
+        let noise = &noise[..values.len()];
         assert_eq!(last.len(), values.len(), "grid: lengths differ");
         let scales = [inverse, unit];
         match before {

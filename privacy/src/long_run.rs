@@ -54,7 +54,9 @@ pub struct Local {
 
 impl Local {
     fn step_sizes(self, schedule: Schedule, round: u32) -> impl Iterator<Item = f64> {
-        let (base, steps, t) = (self.learning_rate.get(), f64::from(self.steps), f64::from(round));
+        let base = self.learning_rate.get();
+        let steps = f64::from(self.steps);
+        let t = f64::from(round);
         (0..self.steps).map(move |k| match schedule {
             Schedule::Constant => base,
             Schedule::Cyclic => base / f64::from(k + 1),
@@ -81,7 +83,9 @@ impl Local {
     /// # Errors
     /// If α is not above L, or the step size not below `1/(α − L)` and `1/α`.
     pub fn fed_prox(self, alpha: Positive, rounds: u32) -> Result<Vec<Round>, ParameterError> {
-        let (eta, smoothness, alpha) = (self.learning_rate.get(), self.smoothness.get(), alpha.get());
+        let eta = self.learning_rate.get();
+        let smoothness = self.smoothness.get();
+        let alpha = alpha.get();
         require(alpha > smoothness, "alpha", alpha, "a proximal weight above the smoothness")?;
         require(eta * alpha <= 1.0, "learning_rate", eta, "at most 1 over the proximal weight")?;
         let shrunk = -(f64::from(self.steps) * (-eta * alpha).ln_1p()).exp_m1();
@@ -92,7 +96,8 @@ impl Local {
     /// A smaller γ when the gradient of a step is the mean of `batch` gradients that are clipped one by
     /// one and the step size is constant: `min{(2V/m)Kη, (2V/(bm))·((1 + ηL)^K − 1)/L}`.
     pub fn per_record(self, batch: u32) -> Round {
-        let (eta, smoothness) = (self.learning_rate.get(), self.smoothness.get());
+        let eta = self.learning_rate.get();
+        let smoothness = self.smoothness.get();
         let steps = f64::from(self.steps);
         let growth = steps * (eta * smoothness).ln_1p();
         let whole = steps * eta;
@@ -200,7 +205,8 @@ impl Run {
             best = if last(count) < best.0 { (last(count), count) } else { best };
             count *= 2;
         }
-        let (low, high) = (best.1 / 2, (2 * best.1).min(self.rounds.len()));
+        let low = best.1 / 2;
+        let high = (2 * best.1).min(self.rounds.len());
         let step = ((high - low) / 512).max(1);
         let near = (low.max(1)..=high).step_by(step).map(last).fold(best.0, f64::min);
         Ok(self.mu(near)?)
@@ -224,7 +230,9 @@ pub fn strongly_convex(
             expected: "strongly convex losses",
         });
     };
-    let (eta, smoothness, beta) = (local.learning_rate.get(), local.smoothness.get(), convexity.get());
+    let eta = local.learning_rate.get();
+    let smoothness = local.smoothness.get();
+    let beta = convexity.get();
     require(beta <= smoothness, "convexity", beta, "at most the smoothness")?;
     let steps = f64::from(local.steps);
     let scale = 2.0 * local.clip.get() / f64::from(local.clients);

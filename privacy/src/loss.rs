@@ -195,7 +195,8 @@ impl WeightedPair {
 
     /// `ln q(x)` and the loss at `x`.
     fn at(&self, x: f64) -> (f64, f64) {
-        let (upper, lower) = (self.ln_mixture(&self.upper, x), self.ln_mixture(&self.lower, x));
+        let upper = self.ln_mixture(&self.upper, x);
+        let lower = self.ln_mixture(&self.lower, x);
         (self.ln_density(x) + lower, upper - lower)
     }
 

@@ -37,7 +37,8 @@ impl TryFrom<RawMetrics> for MetricsSpec {
     type Error = ParameterError;
 
     fn try_from(raw: RawMetrics) -> Result<Self, ParameterError> {
-        let (share, inside) = (raw.budget_share, raw.budget_share > 0.0 && raw.budget_share < 1.0);
+        let share = raw.budget_share;
+        let inside = raw.budget_share > 0.0 && raw.budget_share < 1.0;
         require(inside, "budget_share", share, "a number above 0 and below 1")?;
         Ok(Self { budget_share: share, loss_bound: raw.loss_bound })
     }

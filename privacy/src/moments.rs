@@ -77,7 +77,8 @@ impl Composition {
 
     /// The least and the largest loss of the whole ledger.
     pub(crate) fn range(&self, direction: Direction) -> (f64, f64) {
-        let (mut low, mut high) = (0.0, 0.0);
+        let mut low = 0.0;
+        let mut high = 0.0;
         for (points, (_, count)) in self.points(1.0, 0.0).iter().zip(&self.parts) {
             let (least, most) = points.range();
             (low, high) = (low + count * least, high + count * most);
@@ -128,7 +129,8 @@ impl Points {
             first += tilted * loss - if centred.is_finite() { centred } else { 0.0 };
             second += tilted * loss * loss;
         }
-        let (first, second) = (first / sum, second / sum);
+        let first = first / sum;
+        let second = second / sum;
         [self.ln_moment(t), first, second - first * first]
     }
 

@@ -192,7 +192,9 @@ impl Shares {
     pub fn mechanism(&self) -> Result<Mechanism, ParameterError> {
         let dimensions = NonZeroU64::new(self.length() as u64).unwrap_or(NonZeroU64::MIN);
         let l1 = Positive::new(integer_l1(self.norm(), dimensions.get()))?;
-        let (l2, variance, shares) = (Positive::new(self.norm())?, self.variance.get() as f64, self.least());
+        let l2 = Positive::new(self.norm())?;
+        let variance = self.variance.get() as f64;
+        let shares = self.least();
         Ok(match self.wanted.law {
             Law::DiscreteGaussian => Mechanism::DistributedDiscreteGaussian {
                 shares,

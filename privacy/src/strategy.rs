@@ -187,7 +187,8 @@ impl Strategy {
             Self::Tree { longest } => (1..=longest.get()).map(|t| f64::from(t.count_ones())).collect(),
             Self::Toeplitz { factor, participation } => {
                 let rounds = participation.rounds.get() as usize;
-                let (mut row, mut squares) = (0.0, 0.0);
+                let mut row = 0.0;
+                let mut squares = 0.0;
                 let inverse = inverse(&factor.coefficients(rounds));
                 let cumulated = inverse.iter().map(|d| {
                     row += d;

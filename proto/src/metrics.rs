@@ -21,7 +21,8 @@ pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
 
 /// The metrics of a report that are possible, and the first one's fault if others are not.
 pub fn read(told: &[NamedMetric]) -> (Metrics, Option<MetricError>) {
-    let (mut metrics, mut fault) = (Metrics::default(), None);
+    let mut metrics = Metrics::default();
+    let mut fault = None;
     for NamedMetric { name, sum, weight, function } in told {
         let function = match MetricFunction::try_from(*function) {
             Ok(MetricFunction::Unspecified) => Function::None,

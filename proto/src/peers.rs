@@ -110,7 +110,8 @@ pub fn packed(message: &v1::PeerMessage) -> bool {
 
 /// A message with its vector, which is empty where there is none.
 pub fn read(message: v1::PeerMessage, vector: Payload<f32>) -> Result<Envelope<f32>, PeerError> {
-    let (from, to) = (read_member(message.from)?, read_member(message.to)?);
+    let from = read_member(message.from)?;
+    let to = read_member(message.to)?;
     let body = match message.body.ok_or(PeerError("it says nothing"))? {
         Wire::Transfer(v1::PeerTransfer { seq, round, epoch, content, packed: _ }) => {
             let content = match content.ok_or(PeerError("a transfer without content"))? {

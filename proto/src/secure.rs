@@ -166,7 +166,8 @@ pub fn open(circle: &Circle, opening: &Opening) -> v1::Open {
 /// The messages in which that one travels: that of a large circle is too long for one.
 pub fn pieces(mut whole: v1::Open) -> Vec<v1::Open> {
     let more = whole.sealed.split_off(whole.sealed.len().min(PIECE));
-    let (run, round) = (whole.run.clone(), whole.round);
+    let run = whole.run.clone();
+    let round = whole.round;
     whole.rest = more.len() as u64;
     let mut pieces = vec![whole];
     for (at, piece) in more.chunks(PIECE).enumerate() {

@@ -18,7 +18,8 @@ pub fn in_order<T: Send>(threads: usize, count: usize, work: impl Fn(usize) -> T
     if threads <= 1 || count <= 1 {
         return (0..count).map(work).collect();
     }
-    let (next, done) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let next = AtomicUsize::new(0);
+    let done = Mutex::new(BTreeMap::new());
     thread::scope(|scope| {
         for _ in 0..threads.min(count) {
             scope.spawn(|| {

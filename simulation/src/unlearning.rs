@@ -118,7 +118,8 @@ impl Leaving<'_> {
         let per_epoch = (data.len() / batch).max(1) as u64;
         let mut slope = vec![0.0_f32; self.w.len()];
         climb.change(&start, |w, step| {
-            let (epoch, at) = (u64::from(step) / per_epoch, u64::from(step) % per_epoch);
+            let epoch = u64::from(step) / per_epoch;
+            let at = u64::from(step) % per_epoch;
             let order = epoch_order(data.len(), &[seed, self.client as u64, epoch]);
             let chosen = &order[at as usize * batch..][..batch];
             let w: Vec<f32> = w.iter().map(|w| *w as f32).collect();

@@ -88,7 +88,8 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     require(spec.privacy.is_none(), "combiner", || {
         "a private run is paid for as a sum of clipped updates; remove one of the two sections".into()
     })?;
-    let (needed, least) = (combiner.needed(), spec.cohort.min_updates);
+    let needed = combiner.needed();
+    let least = spec.cohort.min_updates;
     require(least >= needed, "cohort.min_updates", || {
         format!("{least}, but the combiner needs at least {needed} updates in every round")
     })?;

@@ -454,7 +454,8 @@ impl RunSpec {
     /// Queries of one local run of a round, if its model only answers. `passes`: gradients of a step.
     pub fn queries_of_steps(&self, round: u64, passes: u64) -> Option<u64> {
         self.provider()?;
-        let (estimate, steps) = (self.local.estimate?, u64::from(self.local.steps?));
+        let estimate = self.local.estimate?;
+        let steps = u64::from(self.local.steps?);
         let sides = 2 * u64::from(estimate.draws);
         Some(steps.saturating_mul(passes * sides).saturating_mul(self.batch(round) as u64))
     }
@@ -516,7 +517,8 @@ fn first_plan(algorithm: &dyn Algorithm) -> LocalPlan {
 /// Sum of `update` over the rounds `from..to`. Batches grow and never shrink: what is the same in the first and the last
 /// of them is the same in all.
 fn of_rounds(update: &impl Fn(u64) -> Option<u64>, from: u64, to: u64) -> Option<u64> {
-    let (first, last) = (update(from)?, update(to - 1)?);
+    let first = update(from)?;
+    let last = update(to - 1)?;
     if first == last {
         return Some(first.saturating_mul(to - from));
     }

@@ -129,7 +129,8 @@ fn step_needs(algorithm: &dyn Algorithm) -> Option<&'static str> {
     let received = |value: f32| -> Vectors {
         names.iter().map(|name| ((*name).to_owned(), Arc::new(vec![value]))).collect()
     };
-    let (first, second) = (received(0.0), received(1.0));
+    let first = received(0.0);
+    let second = received(1.0);
     plan_needs(&algorithm.plan(&first, &Vectors::new())).or_else(|| {
         let run = LocalRun::new(Arc::clone(&first[MODEL]), vec![0.5], 1, 0.1);
         let state = algorithm.finish(run, &first, &Vectors::new()).next;

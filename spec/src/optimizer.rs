@@ -154,7 +154,8 @@ fn own_takes_momentum(spec: &RunSpec) -> bool {
 /// Whether a rule counts a worker's steps by their reach: then it does not care how many there were, and takes the
 /// learning rate for a factor on them or not at all.
 fn takes_momentum(algorithm: &dyn Algorithm) -> bool {
-    let (down, state) = (fresh_server(algorithm, Arc::new(vec![0.0])), Vectors::new());
+    let down = fresh_server(algorithm, Arc::new(vec![0.0]));
+    let state = Vectors::new();
     let own = algorithm.personal(&down, &state).map(|personal| personal.plan);
     let plans = own.into_iter().chain([algorithm.plan(&down, &state)]);
     if plans.into_iter().any(|plan| plan.update != Update::Sgd) {
@@ -177,7 +178,8 @@ fn takes_momentum(algorithm: &dyn Algorithm) -> bool {
 
 /// Why a rule is right for plain SGD alone. It shows in what the rule does with a model of one weight.
 fn needs_plain_steps(algorithm: &dyn Algorithm) -> Option<&'static str> {
-    let (down, state) = (fresh_server(algorithm, Arc::new(vec![0.0])), Vectors::new());
+    let down = fresh_server(algorithm, Arc::new(vec![0.0]));
+    let state = Vectors::new();
     let own = algorithm.personal(&down, &state).map(|personal| personal.plan);
     let plans = own.into_iter().chain([algorithm.plan(&down, &state)]);
     if plans.into_iter().any(|plan| plan.update != Update::Sgd) {

@@ -8,7 +8,9 @@ const TUNED: &str = "evaluation.tuned";
 const HELD_OUT: &str = "evaluation.held_out_clients";
 
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
-    let (noise, tuned, held_out) = (spec.data.noise, spec.evaluation.tuned, spec.evaluation.held_out_clients);
+    let noise = spec.data.noise;
+    let tuned = spec.evaluation.tuned;
+    let held_out = spec.evaluation.held_out_clients;
     require((0.0..=1e3).contains(&noise), NOISE, || format!("{noise}, expected 0 to 1000"))?;
     require(tuned <= 1_000, TUNED, || format!("{tuned} epochs, expected at most 1000"))?;
     require((0.0..1.0).contains(&held_out), HELD_OUT, || {

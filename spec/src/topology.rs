@@ -194,7 +194,8 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
     let schedule = Schedule::new(topology, section.nodes, spec.seed)
         .map_err(|error| SpecError::new("topology", error.to_string()))?;
     if config.mode == report::Mode::Symmetric && !schedule.symmetric() {
-        let (kind, algorithm) = (&section.kind, spec.algorithm.label());
+        let kind = &section.kind;
+        let algorithm = spec.algorithm.label();
         return wrong(
             "topology.kind",
             format!(

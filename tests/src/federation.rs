@@ -215,7 +215,8 @@ impl Federation {
 
     /// Adds a worker whose configuration the test changes.
     pub fn add_with(&mut self, name: &str, trainer: Trainer, change: impl FnOnce(&mut worker::Config)) {
-        let (address, dir) = (self.coordinator.address, self.workers_dir());
+        let address = self.coordinator.address;
+        let dir = self.workers_dir();
         self.workers.push(Worker::start_with(address, &dir, name, trainer, change));
     }
 
@@ -251,7 +252,8 @@ impl Federation {
     /// Ends the coordinator in the middle of whatever it does, and starts another on its folder and port.
     pub async fn crash_coordinator(self) -> Self {
         let Self { coordinator, operator, workers, dir } = self;
-        let (address, folder) = (coordinator.address, dir.path().join("coordinator"));
+        let address = coordinator.address;
+        let folder = dir.path().join("coordinator");
         coordinator.kill().await;
         let coordinator = Coordinator::start(&folder, address).await;
         Self { coordinator, operator, workers, dir }
@@ -260,7 +262,8 @@ impl Federation {
     /// Stops and starts; meanwhile something is done to its folder.
     pub async fn restart_coordinator_after(self, meanwhile: impl FnOnce(&Path)) -> Self {
         let Self { coordinator, operator, workers, dir } = self;
-        let (address, folder) = (coordinator.address, dir.path().join("coordinator"));
+        let address = coordinator.address;
+        let folder = dir.path().join("coordinator");
         coordinator.stop().await;
         meanwhile(&folder);
         let coordinator = Coordinator::start(&folder, address).await;

@@ -159,7 +159,8 @@ impl Operator {
     /// # Errors
     /// If it is refused.
     pub async fn forget(&mut self, run: &str, worker: &str) -> Result<v1::Retraining, Status> {
-        let (run, worker) = (run.to_owned(), worker.to_owned());
+        let run = run.to_owned();
+        let worker = worker.to_owned();
         let request = v1::ForgetWorkerRequest { run, worker, ..v1::ForgetWorkerRequest::default() };
         Ok(self.client.forget_worker(request).await?.into_inner())
     }
@@ -247,7 +248,8 @@ impl Operator {
         run: &str,
         average: &str,
     ) -> Result<(v1::ExportHeader, Vec<f32>), Status> {
-        let (run, average) = (run.to_owned(), average.to_owned());
+        let run = run.to_owned();
+        let average = average.to_owned();
         self.exported(v1::ExportRequest { run, average, ..v1::ExportRequest::default() }).await
     }
 

@@ -152,7 +152,8 @@ pub(super) fn admit(model: &Model, job: &TrainJob, examples: usize) -> Result<()
 /// lie `2 · reach` apart, and once more (`again`) at the first. Random or rounded answers drown the difference.
 fn doubt(losses: [f64; 2], again: f64, reach: f64) -> Option<String> {
     let [up, down] = losses;
-    let (noise, change) = ((up - again).abs(), (up - down).abs());
+    let noise = (up - again).abs();
+    let change = (up - down).abs();
     let advice = "estimates of the gradient are mostly noise; use a larger `reach` in [local.estimate]";
     if noise > 0.0 && noise >= change {
         return Some(format!(

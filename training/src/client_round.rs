@@ -107,7 +107,8 @@ impl ClientRound<'_> {
     ) -> Result<ClientUpdate, TrainError> {
         let Self { spec, algorithm, own, privacy, .. } = *self;
         let Trained { result, down, kept } = self.train(received, state, train);
-        let (told, own_loss) = (self.told(result.as_ref().ok()), result.as_ref().ok().map(|run| run.loss));
+        let told = self.told(result.as_ref().ok());
+        let own_loss = result.as_ref().ok().map(|run| run.loss);
         // Masked updates are added up as they are packed: all keep the same places.
         let packer = if spec.secure.is_some() { "" } else { self.client };
         let plan = UploadPlan {

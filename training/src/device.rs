@@ -37,7 +37,8 @@ impl Loop<'_> {
         if self.job.spec.local.accumulate > 1 {
             tracing::info!("`local.accumulate`: a GPU computes each mini-batch whole");
         }
-        let (mut batches, mut left) = (Batches::default(), due as usize);
+        let mut batches = Batches::default();
+        let mut left = due as usize;
         for epoch in 0.. {
             let mut augment = self.augment(epoch);
             let order = self.order(epoch);

@@ -87,7 +87,8 @@ impl EngineTrainer {
             // Each time: a model that was kept may have been built for another data set.
             answers.serve(spec).map_err(|error| TrainError::Model(error.to_string()))?;
         }
-        let (info, weights) = (examples.info(), &spec.data.class_weights);
+        let info = examples.info();
+        let weights = &spec.data.class_weights;
         let known = self.model.as_ref();
         let known = known.is_some_and(|built| {
             built.spec == spec.model && built.info == *info && built.class_weights == *weights
@@ -328,7 +329,8 @@ impl Loop<'_> {
         let mut part = Vec::new();
         let start_loss =
             self.job.plan.start_loss.then(|| self.loss_at(local_steps.weights(), due, report)).transpose()?;
-        let (mut done, mut loss) = (0, 0.0);
+        let mut done = 0;
+        let mut loss = 0.0;
         for epoch in 0.. {
             let mut augment = self.augment(epoch);
             for batch in self.order(epoch).chunks(spec.batch(*round)) {
@@ -396,7 +398,8 @@ impl Loop<'_> {
 
     /// Mean loss over the examples, as they are, before the first of the `due` steps.
     fn loss_at(&self, w: &[f32], due: u32, report: Report<'_>) -> Result<f64, TrainError> {
-        let (mut sum, mut predictions) = (0.0, 0);
+        let mut sum = 0.0;
+        let mut predictions = 0;
         let indices: Vec<usize> = (0..self.examples.len()).collect();
         for batch in indices.chunks(EVALUATION_BATCH) {
             let part = self.examples.batch(batch, None);

@@ -42,7 +42,8 @@ impl ClientRound<'_> {
         state: &Vectors,
         engine: Engine<'_>,
     ) -> Result<(LocalResult, Vectors), TrainError> {
-        let (mut frozen, mut buffers) = (None, buffers(self.own, down.get(BUFFERS), state));
+        let mut frozen = None;
+        let mut buffers = buffers(self.own, down.get(BUFFERS), state);
         if let Some(own) = self.own {
             let mut model = own.merge(&down[MODEL], state);
             if let Some(first) = self.spec.first_part() {

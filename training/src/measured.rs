@@ -44,7 +44,8 @@ impl From<Scores> for Measured {
 
 impl From<Metrics> for Measured {
     fn from(metrics: Metrics) -> Self {
-        let (loss, accuracy) = (metrics.get(LOSS), metrics.get(ACCURACY));
+        let loss = metrics.get(LOSS);
+        let accuracy = metrics.get(ACCURACY);
         let predictions = accuracy.or(loss).map_or(0, |metric| metric.weight.round() as u64);
         let right = |metric: &Metric| (metric.sum.round().max(0.0) as u64).min(predictions);
         let scores = Scores {

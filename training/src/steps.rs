@@ -174,7 +174,8 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
     /// # Errors
     /// If the noise is out of the sampler's bounds.
     pub fn over(private: &'a LocalNoise, gradients: G) -> Result<Self, TrainError> {
-        let (plan, n) = (private.plan(), gradients.records());
+        let plan = private.plan();
+        let n = gradients.records();
         let rate = match plan.spec().sampling() {
             Sampling::Everyone => 1.0,
             Sampling::Poisson { rate } => rate.get(),

@@ -201,7 +201,8 @@ async fn enrolled(
     token: &Token,
     file: &Path,
 ) -> Result<Bundle, WorkerError> {
-    let (url, name) = (&config.coordinator, config.name.as_str());
+    let url = &config.coordinator;
+    let name = config.name.as_str();
     let key = seed::word(name);
     for attempt in 0_u32.. {
         match enrol(url, Arc::clone(dial), token, name, file).await {
@@ -214,7 +215,8 @@ async fn enrolled(
                 tokio::time::sleep(backoff::delay(key, attempt.into(), attempt)).await;
             }
             Err(status) => {
-                let (coordinator, detail) = (url.clone(), status.message().to_owned());
+                let coordinator = url.clone();
+                let detail = status.message().to_owned();
                 return Err(match status.code() {
                     Code::Unauthenticated | Code::PermissionDenied | Code::AlreadyExists => {
                         WorkerError::Denied { coordinator, detail }

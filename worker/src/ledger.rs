@@ -161,7 +161,8 @@ impl Ledgers {
     /// If the disk does not take the line; then nothing was changed.
     pub fn reset(&mut self, dataset: &str, reason: &str) -> Result<Option<&Journal>, LedgerFault> {
         let Some(stored) = self.by_dataset.get(dataset) else { return Ok(None) };
-        let (mut journal, length) = (stored.journal.clone(), stored.length);
+        let mut journal = stored.journal.clone();
+        let length = stored.length;
         let line = journal.reset(reason);
         self.append(journal, length, &line)?;
         Ok(self.by_dataset.get(dataset).map(|stored| &stored.journal))

@@ -134,7 +134,8 @@ impl Rules {
             return Ok(());
         }
         let program = spec.algorithm.program().ok_or(RuleRefusal::Unreadable)?;
-        let (digest, run) = (digest(&program), run.clone());
+        let digest = digest(&program);
+        let run = run.clone();
         match &self.own {
             OwnRules::Any(Answer::Allowed) if spec.secure.is_none() => Ok(()),
             OwnRules::Any(Answer::Allowed) => Err(RuleRefusal::Unlisted { digest, run }),

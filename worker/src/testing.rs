@@ -154,7 +154,8 @@ impl Fleet for Service {
         let mut messages = request.into_inner();
         let (orders, out) = mpsc::channel(64);
         let (saying, heard) = mpsc::unbounded_channel();
-        let (state, sessions) = (Arc::clone(&self.state), self.sessions.clone());
+        let state = Arc::clone(&self.state);
+        let sessions = self.sessions.clone();
         tokio::spawn(async move {
             let Some(Ok(WorkerMessage { body: Some(Body::Hello(_)) })) = messages.next().await else {
                 return;

@@ -67,14 +67,16 @@ impl Attack {
 /// The largest z with which `liars` of `workers` look like a part of the majority: with
 /// `s = ⌊n/2 + 1⌋ − m` honest supporters, `Φ(z) = (n − m − s)/(n − m)`.
 pub fn little_enough(workers: usize, liars: usize) -> f64 {
-    let (n, m) = (workers as f64, liars as f64);
+    let n = workers as f64;
+    let m = liars as f64;
     let supporters = ((n / 2.0 + 1.0).floor() - m).max(0.0);
     quantile(((n - m - supporters) / (n - m).max(1.0)).clamp(0.0, 1.0 - 1e-9))
 }
 
 /// `Φ⁻¹(p)`, not below 0, by bisection.
 fn quantile(p: f64) -> f64 {
-    let (mut low, mut high) = (0.0, 8.0);
+    let mut low = 0.0;
+    let mut high = 8.0;
     for _ in 0..60 {
         let middle = 0.5 * (low + high);
         let below = 0.5 * libm::erfc(-middle / std::f64::consts::SQRT_2);

@@ -99,8 +99,8 @@ impl Packing {
             let residual = residual.map(|residual| own.gather(residual));
             let feedback = ErrorFeedback { given_back, residual: residual.as_deref() };
             let sent = self.send(compressor, &own.gather(x), feedback, seed)?;
-            let (decoded, residual) =
-                (own.spread(&sent.decoded), sent.residual.map(|lost| own.spread(&lost)));
+            let decoded = own.spread(&sent.decoded);
+            let residual = sent.residual.map(|lost| own.spread(&lost));
             return Ok(Packed { decoded, residual, ..sent });
         }
         self.send(compressor, x, ErrorFeedback { given_back, residual }, seed)
@@ -205,7 +205,8 @@ impl Packing {
     /// # Panics
     /// Panics if there are fewer words than [`Self::wire`] says.
     pub fn values(&self, words: &[f32]) -> Vec<f32> {
-        let (mut rest, mut values) = (words, Vec::new());
+        let mut rest = words;
+        let mut values = Vec::new();
         for &(name, length) in &self.shapes {
             let (part, after) = rest.split_at(self.size(name, length).div_ceil(4));
             let seed = self.drawn(name, length).map_or(0, |_| sparse::SEED_WORDS);

@@ -82,7 +82,8 @@ pub(super) fn drawn(k: usize, d: usize, seed: u64) -> Vec<usize> {
     let key = seed::derive(seed, "random-k", &[]);
     let mut places = Vec::with_capacity(k);
     for at in 0..d {
-        let (needed, left) = ((k - places.len()) as f64, (d - at) as f64);
+        let needed = (k - places.len()) as f64;
+        let left = (d - at) as f64;
         if seed::unit(seed::mix(key ^ at as u64)) * left < needed {
             places.push(at);
         }

@@ -54,7 +54,9 @@ pub fn auc(scored: &mut [(f64, bool)]) -> Option<f64> {
 /// Area under the curve from groups of equal scores, in rising order: how many of each are of the class, and how many
 /// are not.
 pub(super) fn area(groups: impl Iterator<Item = [u64; 2]>) -> Option<f64> {
-    let (mut above, mut below, mut pairs) = (0.0, 0.0, 0.0);
+    let mut above = 0.0;
+    let mut below = 0.0;
+    let mut pairs = 0.0;
     for [positive, negative] in groups.map(|counts| counts.map(|count| count as f64)) {
         pairs += positive * (below + negative / 2.0);
         above += positive;

@@ -137,7 +137,10 @@ impl Calibration {
         if n < 2.0 {
             return None;
         }
-        let (mut squared, mut null, mut first, mut second) = (0.0, 0.0, 0.0, 0.0);
+        let mut squared = 0.0;
+        let mut null = 0.0;
+        let mut first = 0.0;
+        let mut second = 0.0;
         for cube in cubes {
             let CubeTerms { pairs, variance, moment, mean } = cube.parts();
             squared += pairs / n;
@@ -225,7 +228,8 @@ impl Cube {
     }
 
     fn parts(&self) -> CubeTerms {
-        let (n, top) = (self.count, self.sum.len());
+        let n = self.count;
+        let top = self.sum.len();
         let mean: Vec<f64> = self.sum.iter().map(|sum| sum / n).collect();
         let norm: f64 = mean.iter().map(|m| m * m).sum();
         let form: f64 =

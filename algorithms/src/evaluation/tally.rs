@@ -69,7 +69,8 @@ impl Details {
         let classes = seen.confusion.classes;
         let cell = |(at, count): (usize, &u64)| {
             let place = |n: usize| u32::try_from(n).ok().filter(|n| *n < CLASSES);
-            let (label, prediction) = (place(at / classes)?, place(at % classes)?);
+            let label = place(at / classes)?;
+            let prediction = place(at % classes)?;
             (*count > 0).then_some(Cell { label, prediction, count: *count })
         };
         let told = classes <= CLASSES as usize;
@@ -78,7 +79,8 @@ impl Details {
         for (z, right) in seen.sample.first() {
             let at = part_of(z, PARTS);
             let z = f64::from(z);
-            let (u, s) = (f64::from(u8::from(right)) - z, z * (1.0 - z));
+            let u = f64::from(u8::from(right)) - z;
+            let s = z * (1.0 - z);
             let unit = |value: f64| (value * ONE).round() as i64;
             let part = &mut parts[at];
             part.part = at as u32;

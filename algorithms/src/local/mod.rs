@@ -216,9 +216,11 @@ pub(crate) fn step_of<S: Scalar>(
         return;
     }
     let factor = clip_factor(grad, size.clip);
-    let (StepSize { lr, weight_decay, .. }, prox) = (*size, plan.prox);
+    let StepSize { lr, weight_decay, .. } = *size;
+    let prox = plan.prox;
     // One pass; vectors whose term is zero are not read.
-    let (shifted, pulled) = (!shift.is_empty(), prox != S::ZERO);
+    let shifted = !shift.is_empty();
+    let pulled = prox != S::ZERO;
     let each = w.iter_mut().zip(&*grad);
     match (shifted, pulled) {
         (false, false) => each.for_each(|(w, g)| *w -= lr * (*g * factor + weight_decay * *w)),

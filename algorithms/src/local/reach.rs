@@ -33,7 +33,8 @@ impl Momentum {
 
 /// `Σ_m (1 − θ^m) / (1 − θ)` for m from 1 to K, with Nesterov's momentum from 2 to K + 1.
 fn reach(theta: f64, nesterov: bool, steps: u32) -> f64 {
-    let (k, rest) = (f64::from(steps), 1.0 - theta);
+    let k = f64::from(steps);
+    let rest = 1.0 - theta;
     let first = if nesterov { theta * theta } else { theta };
     (k - first * (1.0 - libm::pow(theta, k)) / rest) / rest
 }

@@ -178,7 +178,8 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         }
         gradient(probe, grad)?;
         if let Probe::Merged { merge, .. } = &self.plan.probe {
-            let (second, first) = (*merge, S::ONE - *merge);
+            let second = *merge;
+            let first = S::ONE - *merge;
             for (g, kept) in grad.iter_mut().zip(&*kept) {
                 *g = *g * second + first * *kept;
             }
@@ -223,7 +224,8 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         let StepSize { lr, weight_decay, .. } = self.size;
         // Bias correction: moments that begin at 0 have reached this share of their size.
         let found = |beta: S| 1.0 - pow(beta.wide(), f64::from(self.steps) + 1.0);
-        let (reach, root) = (S::of(lr.wide() / found(beta1)), S::of(found(beta2).sqrt()));
+        let reach = S::of(lr.wide() / found(beta1));
+        let root = S::of(found(beta2).sqrt());
         let (inside, outside) =
             if decoupled { (S::ZERO, S::ONE - lr * weight_decay) } else { (weight_decay, S::ONE) };
         let each = self.w.iter_mut().zip(self.grad.iter()).zip(self.start.iter());

@@ -453,7 +453,8 @@ impl<'a, 'p, S: Scalar> Work<'a, 'p, S> {
         for low in (0..self.length).step_by(BLOCK) {
             let high = self.length.min(low + BLOCK);
             self.block(&needed, results, low, high);
-            let (a, b) = (&self.registers[a][..high - low], &self.registers[b][..high - low]);
+            let a = &self.registers[a][..high - low];
+            let b = &self.registers[b][..high - low];
             let mut lanes = [0.0_f64; 8];
             for (a, b) in a.chunks(8).zip(b.chunks(8)) {
                 for (lane, (a, b)) in lanes.iter_mut().zip(a.iter().zip(b)) {

@@ -220,7 +220,8 @@ impl Own {
         down: &Vectors<S>,
         state: &Vectors<S>,
     ) -> Vectors<S> {
-        let (formulas, length) = (&self.program.finish, run.end.len());
+        let formulas = &self.program.finish;
+        let length = run.end.len();
         let vector = |name: &str| match name.split_once('.') {
             Some(("run", "start")) => Source::Given(run.start.as_slice()),
             Some(("run", "end")) => Source::Given(run.end.as_slice()),
@@ -295,7 +296,8 @@ impl<S: Scalar> Algorithm<S> for Own {
     }
 
     fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let (formulas, length) = (&self.program.plan, down[MODEL].len());
+        let formulas = &self.program.plan;
+        let length = down[MODEL].len();
         let names = PLAN_VECTORS.into_iter().chain(self.program.shown());
         let (names, places): (Vec<&str>, Vec<usize>) =
             names.filter_map(|name| Some((name, *formulas.out.get(name)?))).unzip();
@@ -307,7 +309,8 @@ impl<S: Scalar> Algorithm<S> for Own {
         let number = |name: &str, usual: S| formulas.out.get(name).map_or(usual, |at| S::of(numbers[*at]));
         let mut vectors: BTreeMap<&str, Vec<S>> = names.into_iter().zip(results).collect();
         let rho = number("rho", S::ZERO);
-        let (shift, offset) = (vectors.remove("shift"), vectors.remove("offset"));
+        let shift = vectors.remove("shift");
+        let offset = vectors.remove("offset");
         let shown = vectors.into_iter().map(|(name, vector)| (name.to_owned(), Arc::new(vector)));
         LocalPlan {
             grad_scale: number("scale", S::ONE),
@@ -353,7 +356,8 @@ impl<S: Scalar> Algorithm<S> for Own {
         for name in self.mirrored.iter().filter(|_| growth != S::ONE) {
             scale(server_vector(server, name), growth);
         }
-        let (formulas, length) = (&self.program.apply, server[MODEL].len());
+        let formulas = &self.program.apply;
+        let length = server[MODEL].len();
         let (names, places): (Vec<&String>, Vec<usize>) = formulas.out.iter().unzip();
         // In place: a block is read before it is written. No copy when nobody else holds a vector.
         let taken =

@@ -174,7 +174,8 @@ impl PeerProgram {
         trained: &[S],
     ) -> Vec<S> {
         let length = vectors.length;
-        let (exchanged, kept) = (self.next.names(), self.next.kept());
+        let exchanged = self.next.names();
+        let kept = self.next.kept();
         let vector = |name: &str| match name.split_once('.') {
             Some(("mixed", name)) => part_of(vectors.mixed, &exchanged, name, length),
             Some(("kept", name)) => part_of(vectors.kept.unwrap_or_default(), &kept, name, length),
@@ -194,7 +195,8 @@ impl PeerProgram {
     }
 
     fn check(&self) -> Result<(), ProgramFault> {
-        let (names, kept) = (self.next.names(), self.next.kept());
+        let names = self.next.names();
+        let kept = self.next.kept();
         if (self.first.names(), self.first.kept()) != (names.clone(), kept.clone()) {
             return Err(ProgramFault::Steps);
         }

@@ -250,7 +250,9 @@ impl Program {
     }
 
     fn check_names(&self) -> Result<(), ProgramFault> {
-        let (server, client, carried) = (self.server(), self.client(), self.carried());
+        let server = self.server();
+        let client = self.client();
+        let carried = self.carried();
         let upload: Vec<&str> = self.finish.out.keys().map(String::as_str).collect();
         let means: Vec<&str> = self.folds.iter().map(|mean| mean.into.as_str()).collect();
         let vectors = [&server[..], &client, &carried, &upload, &means].concat();

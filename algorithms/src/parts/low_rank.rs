@@ -46,7 +46,10 @@ impl View {
 
     /// Place of a matrix element in the tensor.
     fn place(&self, row: usize, column: usize) -> usize {
-        let (output, top, input, left) = (row / self.h, row % self.h, column / self.w, column % self.w);
+        let output = row / self.h;
+        let top = row % self.h;
+        let input = column / self.w;
+        let left = column % self.w;
         ((output * self.m + input) * self.h + top) * self.w + left
     }
 }
@@ -88,7 +91,8 @@ fn shrink<S: Scalar>(view: View, tensor: &[S], tau: f64) -> Option<Factors<S>> {
         DMatrix::from_fn(view.rows(), view.columns(), |row, column| tensor[view.place(row, column)].wide());
     let most = ITERATIONS * view.rows().max(view.columns());
     let svd = matrix.try_svd(true, true, f64::EPSILON * 5.0, most)?;
-    let (u, vt) = (svd.u?, svd.v_t?);
+    let u = svd.u?;
+    let vt = svd.v_t?;
     let roots: Vec<f64> = svd.singular_values.iter().map(|s| (s - tau).max(0.0).sqrt()).collect();
     let kept: Vec<usize> = (0..roots.len()).filter(|k| roots[*k] > 0.0).collect();
     let left = (0..view.rows()).flat_map(|row| kept.iter().map(move |k| (row, *k)));
@@ -103,7 +107,8 @@ fn shrink<S: Scalar>(view: View, tensor: &[S], tau: f64) -> Option<Factors<S>> {
 /// Shrinks the singular values of each matrix of `w` by `tau`, in place. Gives what the result is made from:
 /// for each tensor its rank and its factors, or [`DENSE`] and its values where that is not more.
 pub(crate) fn threshold<S: Scalar>(w: &mut [S], shapes: &[Vec<usize>], tau: f64) -> Vec<S> {
-    let (mut packed, mut rest) = (Vec::new(), w);
+    let mut packed = Vec::new();
+    let mut rest = w;
     for shape in shapes {
         let length = shape.iter().product::<usize>();
         let (tensor, tail) = rest.split_at_mut(length);

@@ -60,7 +60,8 @@ pub(crate) fn apply<S: Scalar>(
     for (v, d) in server_vector(server, SECOND).iter_mut().zip(delta.iter()) {
         *v = second(*v, *d * *d);
     }
-    let (first, v) = (server[FIRST].clone(), server[SECOND].clone());
+    let first = server[FIRST].clone();
+    let v = server[SECOND].clone();
     for ((w, m), v) in server_vector(server, MODEL).iter_mut().zip(first.iter()).zip(v.iter()) {
         *w += server_lr * *m / (v.sqrt() + tau);
     }

@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::of::<AFedPd>() };
+pub const RULE: Rule =
+    Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::of::<AFedPd>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

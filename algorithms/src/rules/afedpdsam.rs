@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::of::<AFedPdSam>() };
+pub const RULE: Rule =
+    Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::of::<AFedPdSam>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -69,7 +70,12 @@ impl<S: Scalar> Algorithm<S> for AFedPdSam {
 
     fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
         let shift = Some(Arc::new(aligned::dual(down, state)));
-        LocalPlan { shift, prox: S::of(self.prox), probe: Probe::ascent(S::of(self.rho)), ..LocalPlan::default() }
+        LocalPlan {
+            shift,
+            prox: S::of(self.prox),
+            probe: Probe::ascent(S::of(self.rho)),
+            ..LocalPlan::default()
+        }
     }
 
     fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {

@@ -83,13 +83,24 @@ fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError
     non_negative(NAME, "lambda", lambda)?;
     for (key, count) in [("personal_epochs", personal_epochs), ("personal_steps", personal_steps)] {
         let counted = f64::from(count.unwrap_or(1));
-        in_range(NAME, key, counted, |count| count >= 1.0, "at least 1; leave the key out for the shared run's")?;
+        in_range(
+            NAME,
+            key,
+            counted,
+            |count| count >= 1.0,
+            "at least 1; leave the key out for the shared run's",
+        )?;
     }
     positive(NAME, "personal_lr", personal_lr.unwrap_or(1.0))?;
     let base: Box<dyn Algorithm<S>> = make_base(NAME, &base, &rest)?;
     if base.effort().is_some() {
         let expected = "an algorithm without personal models of its own";
-        return Err(ParamError::Range { rule: NAME, key: "base", value: params["base"].to_string(), expected });
+        return Err(ParamError::Range {
+            rule: NAME,
+            key: "base",
+            value: params["base"].to_string(),
+            expected,
+        });
     }
     let effort =
         Effort { epochs: personal_epochs, steps: personal_steps, lr: personal_lr.map(|lr| lr as f32) };

@@ -16,7 +16,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedAdagrad>() };
+pub const RULE: Rule =
+    Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedAdagrad>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -17,7 +17,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedAdam>() };
+pub const RULE: Rule =
+    Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedAdam>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -39,7 +40,14 @@ pub struct FedAdam {
 
 impl Default for FedAdam {
     fn default() -> Self {
-        Self { server_lr: 0.1, beta1: 0.9, beta2: 0.99, tau: 1e-3, form: Form::Reddi, weighting: Weighting::Examples }
+        Self {
+            server_lr: 0.1,
+            beta1: 0.9,
+            beta2: 0.99,
+            tau: 1e-3,
+            form: Form::Reddi,
+            weighting: Weighting::Examples,
+        }
     }
 }
 
@@ -66,6 +74,8 @@ impl<S: Scalar> Algorithm<S> for FedAdam {
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
         let beta2 = S::of(self.beta2);
-        moments::apply(server, mean, [self.server_lr, self.beta1, self.tau], |v, d2| beta2 * v + (S::ONE - beta2) * d2);
+        moments::apply(server, mean, [self.server_lr, self.beta1, self.tau], |v, d2| {
+            beta2 * v + (S::ONE - beta2) * d2
+        });
     }
 }

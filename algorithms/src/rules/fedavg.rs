@@ -12,7 +12,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "McMahan et al., AISTATS 2017, arXiv:1602.05629", ..Rule::of::<FedAvg>() };
+pub const RULE: Rule =
+    Rule { citation: "McMahan et al., AISTATS 2017, arXiv:1602.05629", ..Rule::of::<FedAvg>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

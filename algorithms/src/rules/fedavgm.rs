@@ -7,8 +7,7 @@
 //! large β choose η_g below 1.
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    axpy,
+    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors, axpy,
     fold::{Fold, Weighting},
     parts::mean::{DELTA, delta_fold, move_model, server_vector},
     rule::{Settings, decay, non_negative},
@@ -17,7 +16,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Hsu, Qi and Brown, 2019, arXiv:1909.06335", ..Rule::of::<FedAvgM>() };
+pub const RULE: Rule =
+    Rule { citation: "Hsu, Qi and Brown, 2019, arXiv:1909.06335", ..Rule::of::<FedAvgM>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

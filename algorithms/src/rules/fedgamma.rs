@@ -15,7 +15,10 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Dai et al., IEEE TNNLS 2023, doi:10.1109/TNNLS.2023.3304453", ..Rule::of::<FedGamma>() };
+pub const RULE: Rule = Rule {
+    citation: "Dai et al., IEEE TNNLS 2023, doi:10.1109/TNNLS.2023.3304453",
+    ..Rule::of::<FedGamma>()
+};
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

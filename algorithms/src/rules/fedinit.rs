@@ -14,8 +14,7 @@
 //! lose. Server state: the base's. With `beta = 0` it is the base, exactly.
 
 use crate::{
-    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Rule, Scalar, Vectors,
-    axpy,
+    Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Rule, Scalar, Vectors, axpy,
     fold::{Fold, Scale, Weighting},
     local::LocalPlan,
     params_of,

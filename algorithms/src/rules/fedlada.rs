@@ -11,10 +11,8 @@ use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
     fold::{Fold, Weighting},
     local::{LocalPlan, SECOND, Update},
-    parts::mean::{
-        DELTA, delta_fold, direction_fold, move_model, server_vector, uniform_fold, upload_delta,
-    },
-    rule::{Settings, decay, non_negative, in_range},
+    parts::mean::{DELTA, delta_fold, direction_fold, move_model, server_vector, uniform_fold, upload_delta},
+    rule::{Settings, decay, in_range, non_negative},
     scale,
 };
 use serde::{Deserialize, Serialize};
@@ -52,7 +50,13 @@ impl Settings for FedLada {
         decay(Self::NAME, "beta1", self.beta1)?;
         decay(Self::NAME, "beta2", self.beta2)?;
         // Its square must not vanish, and its mean is taken in steps of 2^-43.
-        in_range(Self::NAME, "epsilon", self.epsilon, |epsilon| (1e-5..=10.0).contains(&epsilon), "1e-5 to 10")?;
+        in_range(
+            Self::NAME,
+            "epsilon",
+            self.epsilon,
+            |epsilon| (1e-5..=10.0).contains(&epsilon),
+            "1e-5 to 10",
+        )?;
         non_negative(Self::NAME, "server_lr", self.server_lr)
     }
 }

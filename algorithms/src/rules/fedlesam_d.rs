@@ -22,7 +22,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::of::<FedLesamD>() };
+pub const RULE: Rule =
+    Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::of::<FedLesamD>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -67,7 +68,8 @@ impl<S: Scalar> Algorithm<S> for FedLesamD {
     }
 
     fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let (shift, prox) = (dynamic::shift(state, self.prox), S::of(self.prox));
+        let shift = dynamic::shift(state, self.prox);
+        let prox = S::of(self.prox);
         LocalPlan { shift, prox, probe: estimated::probe(down, state, self.rho), ..LocalPlan::default() }
     }
 

@@ -19,7 +19,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Zhang et al., IEEE TSP 2021, arXiv:2005.11418", ..Rule::of::<FedPd>() };
+pub const RULE: Rule =
+    Rule { citation: "Zhang et al., IEEE TSP 2021, arXiv:2005.11418", ..Rule::of::<FedPd>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -27,7 +27,7 @@ use crate::{
         mean::{delta_fold, server_vector},
     },
     personal::{Effort, PERSONAL, PersonalPlan},
-    rule::{Settings, non_negative, in_range},
+    rule::{Settings, in_range, non_negative},
     zeros,
 };
 use serde::{Deserialize, Serialize};

@@ -21,7 +21,7 @@ use crate::{
         dynamic::{self, MEMORY},
         mean::{DELTA, delta_fold, move_model},
     },
-    rule::{Settings, non_negative, in_range},
+    rule::{Settings, in_range, non_negative},
 };
 use serde::{Deserialize, Serialize};
 

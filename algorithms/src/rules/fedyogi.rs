@@ -16,7 +16,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedYogi>() };
+pub const RULE: Rule =
+    Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedYogi>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -38,7 +39,14 @@ pub struct FedYogi {
 
 impl Default for FedYogi {
     fn default() -> Self {
-        Self { server_lr: 0.01, beta1: 0.9, beta2: 0.99, tau: 1e-3, form: Form::Reddi, weighting: Weighting::Examples }
+        Self {
+            server_lr: 0.01,
+            beta1: 0.9,
+            beta2: 0.99,
+            tau: 1e-3,
+            form: Form::Reddi,
+            weighting: Weighting::Examples,
+        }
     }
 }
 

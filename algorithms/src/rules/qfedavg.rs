@@ -59,7 +59,8 @@ impl<S: Scalar> Algorithm<S> for QFedAvg {
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, _state: &Vectors<S>) -> Finished<S> {
         // Without data there is no loss, and nothing that would be more or less fair.
         let loss = run.start_loss.map_or(1.0, |loss| loss.max(0.0)) + LOSS_MIN;
-        let (weight, lr) = (pow(loss, self.q), run.lr.wide());
+        let weight = pow(loss, self.q);
+        let lr = run.lr.wide();
         let mut delta = run.into_delta();
         let squares = norm(&delta) * norm(&delta);
         let normaliser = (self.q * pow(loss, self.q - 1.0) * squares / lr + weight) / UNIT;

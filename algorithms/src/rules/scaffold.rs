@@ -15,7 +15,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 /// The registry's row.
-pub const RULE: Rule = Rule { citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378", ..Rule::of::<Scaffold>() };
+pub const RULE: Rule =
+    Rule { citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378", ..Rule::of::<Scaffold>() };
 
 /// Keys under `[algorithm]`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

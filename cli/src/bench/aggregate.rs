@@ -52,7 +52,8 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let updates: Vec<Vec<f32>> = (0..2).map(|u| noise(size, u)).collect();
     let mut accumulators = [Accumulator::new(FOLD, size)];
     let mut plain = vec![0_i64; size];
-    let (mut fold, mut pass) = (Vec::new(), Vec::new());
+    let mut fold = Vec::new();
+    let mut pass = Vec::new();
     for _ in 0..=args.repeats {
         let began = Instant::now();
         for turn in 0..usize::from(args.updates) {
@@ -66,7 +67,8 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
         pass.push(began.elapsed().as_secs_f64());
     }
     black_box((&accumulators, &plain));
-    let (fold, pass) = (median(&mut fold[1..]), median(&mut pass[1..]));
+    let fold = median(&mut fold[1..]);
+    let pass = median(&mut pass[1..]);
     let rate = size as f64 * f64::from(args.updates) * 20.0 / fold / 1e9;
     if args.json {
         return output::line(json!({

@@ -101,7 +101,8 @@ async fn one(args: &Args, fleet: &mut Fleet, crowd: &mut Crowd) -> Result<Measur
     measured.connect = began.elapsed().as_secs_f64();
     sleep(SETTLE).await;
     measured.idle = resident()?;
-    let (before, began) = (cpu()?, Instant::now());
+    let before = cpu()?;
+    let began = Instant::now();
     sleep(Duration::from_secs(u64::from(args.idle_s))).await;
     measured.idle_cpu = cpu()? - before;
     measured.idle_seconds = began.elapsed().as_secs_f64();
@@ -134,7 +135,8 @@ fn print(args: &Args, measured: &Measured) -> Result<(), Failure> {
     let each = |bytes: u64| (bytes.saturating_sub(measured.base)) as f64 / workers;
     let heartbeats = workers * measured.idle_seconds / limits::HEARTBEAT.as_secs_f64();
     let per_thousand = measured.idle_cpu / heartbeats * 1_000.0;
-    let (idle, after) = (each(measured.idle), each(measured.after));
+    let idle = each(measured.idle);
+    let after = each(measured.after);
     let (median, max) = measured.rounds.seconds();
     if args.json {
         return output::line(json!({

@@ -67,7 +67,8 @@ impl Crowd {
             let bundle = Bundle::issue(authority, Role::Worker, name, &[], validity);
             bundle.map_err(Failure::internal)?.save(&file).map_err(Failure::internal)?;
         }
-        let (stop, who) = (CancellationToken::new(), name.to_owned());
+        let stop = CancellationToken::new();
+        let who = name.to_owned();
         let stopped = stop.clone().cancelled_owned();
         let task = self.tasks.spawn(async move { (who, worker::run_with_engine(config, stopped).await) });
         self.members.insert(name.to_owned(), (stop, task));

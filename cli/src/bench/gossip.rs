@@ -72,7 +72,8 @@ pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
 
 async fn one(args: &Args, parameters: u64) -> Result<Value, Failure> {
     let folder = tempfile::tempdir().map_err(Failure::internal)?;
-    let (peers, rounds) = (usize::from(args.peers), args.rounds + WARM);
+    let peers = usize::from(args.peers);
+    let rounds = args.rounds + WARM;
     // A share that is still on its way, or being stored, is not to be sent again.
     let retry = (parameters / 500).clamp(20_000, 600_000);
     let run = format!(
@@ -87,7 +88,8 @@ async fn one(args: &Args, parameters: u64) -> Result<Value, Failure> {
     let ids = fleet.ids();
     let cpu = |ids: &[u32]| ids.iter().filter_map(|id| process::cpu_seconds(*id)).sum::<f64>();
     let finished = fleet.finished(|_, _| {}).await;
-    let (spent, peak) = (cpu(&ids), ids.iter().filter_map(|id| process::peak_memory(*id)).max());
+    let spent = cpu(&ids);
+    let peak = ids.iter().filter_map(|id| process::peak_memory(*id)).max();
     fleet.stop().await?;
     finished?;
     let lines = metrics(&folder.path().join(name(0)))?;
@@ -97,7 +99,8 @@ async fn one(args: &Args, parameters: u64) -> Result<Value, Failure> {
         values.sort_by(f64::total_cmp);
         values
     };
-    let (seconds, sent) = (sorted("seconds"), sorted("bytes_sent"));
+    let seconds = sorted("seconds");
+    let sent = sorted("bytes_sent");
     let median = |values: &[f64]| values.get(values.len() / 2).copied();
     Ok(json!({
         "peers": peers, "parameters": parameters, "topology": args.topology, "algorithm": args.algorithm,

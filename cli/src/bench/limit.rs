@@ -141,9 +141,11 @@ fn store(folder: &Path, size: usize) -> io::Result<(f64, f64)> {
     let path = folder.join("limit.partial");
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
     write(&mut file, size)?;
-    let (began, spent) = (Instant::now(), processor());
+    let began = Instant::now();
+    let spent = processor();
     write(&mut file, size)?;
-    let (seconds, written) = (began.elapsed().as_secs_f64(), processor() - spent);
+    let seconds = began.elapsed().as_secs_f64();
+    let written = processor() - spent;
     file.rewind()?;
     let mut block = vec![0_u8; CHUNK_BYTES];
     let spent = processor();

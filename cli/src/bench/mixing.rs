@@ -92,7 +92,8 @@ fn one(args: &Args, peers: u16) -> Result<Value, Failure> {
     }
     let length = args.parameters.get() as usize;
     let mut network = Network::new(&mixing, length)?;
-    let (mut seconds, mut sent) = (Vec::new(), 0);
+    let mut seconds = Vec::new();
+    let mut sent = 0;
     for round in 0..args.rounds + WARM {
         let (spent, bytes) = network.round(round)?;
         if round >= WARM {
@@ -174,7 +175,8 @@ fn loops(times: u64, length: usize) -> (f64, f64) {
     let pairs = (BEYOND / (4 * length as u64)).clamp(2, times.max(2)) as usize;
     let mut x = vec![vec![1.0_f32; length]; pairs];
     let mut shares: Vec<[(f32, Vec<f32>); 1]> = (0..pairs).map(|_| [(0.5, vec![0.0; length])]).collect();
-    let (mut copy, mut kernel) = (f64::INFINITY, f64::INFINITY);
+    let mut copy = f64::INFINITY;
+    let mut kernel = f64::INFINITY;
     let each = || (0..times as usize).map(|k| k % pairs);
     for _ in 0..3 {
         let began = Instant::now();

@@ -63,7 +63,8 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     for model in &args.models {
         for batch in &args.batch {
             let step = step(model, usize::from(*batch), args)?;
-            let ([plain, private, noise], cpu) = (step.wall(), step.processor());
+            let [plain, private, noise] = step.wall();
+            let cpu = step.processor();
             let ratios = [private / plain, cpu[1] / cpu[0]];
             if args.json {
                 output::line(json!({
@@ -143,15 +144,18 @@ fn step(name: &str, batch: usize, args: &Args) -> Result<Step, Failure> {
     let model = model.with_threads(args.threads.into());
     let plan = PrivacyPlan::of(&spec, algorithm.as_ref(), model.parameters()).map_err(Failure::usage)?;
     let plan = plan.map(Arc::new).ok_or_else(|| Failure::internal("the run promises nothing"))?;
-    let (w, mut grad) = (model.initial(0), vec![0.0; model.parameters()]);
-    let (mut plain_grad, parameters) = (grad.clone(), grad.len());
+    let w = model.initial(0);
+    let mut grad = vec![0.0; model.parameters()];
+    let mut plain_grad = grad.clone();
+    let parameters = grad.len();
     let all: Vec<usize> = (0..batch).collect();
     let secret = LocalNoise::new(Arc::clone(&plan), draw_key().map_err(Failure::internal)?);
     let mut steps = NoisySteps::new(&secret, &model, &data).map_err(Failure::internal)?;
     let numbers = plan.numbers();
     let variance = numbers.grid.variance(numbers.update_noise).map_err(Failure::internal)?;
     let sampler = Short::new(variance).ok_or_else(|| Failure::internal("steps draw no short noise"))?;
-    let (key, mut number) = (draw_key().map_err(Failure::internal)?, 0);
+    let key = draw_key().map_err(Failure::internal)?;
+    let mut number = 0;
     let mut kinds: [&mut dyn FnMut() -> Result<(), Failure>; 3] = [
         &mut || {
             let done = model.gradient(&w, &data.batch(&all, None), &mut plain_grad);
@@ -230,7 +234,8 @@ fn noise(args: &Args) -> Result<(), Failure> {
     let rate = timed(|| (0..256).for_each(|_| stream.fill_bytes(&mut bytes))).0;
     black_box(&bytes);
     let stream_rate = 256.0 * bytes.len() as f64 / rate / 1e9;
-    let (draws, gigabytes) = (size as f64 / seconds, 16.0 * size as f64 / seconds / 1e9);
+    let draws = size as f64 / seconds;
+    let gigabytes = 16.0 * size as f64 / seconds / 1e9;
     let threads = rayon::current_num_threads();
     if args.json {
         return output::line(json!({

@@ -181,7 +181,8 @@ async fn one(
     let mut fleet = life::interruptible(Fleet::start(&plan)).await?;
     let (coordinator_id, worker_ids) = fleet.ids();
     let mut metrics: Vec<Metrics> = Vec::new();
-    let (mut cpu, mut ends) = (Vec::new(), Vec::new());
+    let mut cpu = Vec::new();
+    let mut ends = Vec::new();
     let work = async {
         let run = Operator::connect(fleet.target()).await?.submit(spec(workers, parameters, rounds)).await?;
         let each = |seen: RunNotice<'_>| {
@@ -209,7 +210,8 @@ async fn one(
     let mut seconds: Vec<f64> = ends.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64()).collect();
     seconds.sort_by(f64::total_cmp);
     let last = metrics.last().ok_or_else(|| Failure::internal("the run ended without metrics"))?;
-    let (bytes_down, bytes_up) = (last.bytes_down, last.bytes_up);
+    let bytes_down = last.bytes_down;
+    let bytes_up = last.bytes_up;
     let cpu = a_round(&cpu);
     Ok(Measured {
         workers,

@@ -29,7 +29,8 @@ pub(super) struct Rounds {
 
 /// Refuses more workers than this process may have open files for.
 pub(super) fn check_files(workers: u32) -> Result<(), Failure> {
-    let (needed, allowed) = (u64::from(workers) * FILES_PER_WORKER + FILES, life::raise_file_limit());
+    let needed = u64::from(workers) * FILES_PER_WORKER + FILES;
+    let allowed = life::raise_file_limit();
     if allowed >= needed {
         return Ok(());
     }

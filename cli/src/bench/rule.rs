@@ -58,7 +58,8 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
             "against_seconds": against, "ratio": ratio,
         }));
     }
-    let (ours, theirs) = (seconds * 1e3, against * 1e3);
+    let ours = seconds * 1e3;
+    let theirs = against * 1e3;
     output::line(format!(
         "server step of {size} parameters: {} {ours:.2} ms, {} {theirs:.2} ms, ratio {ratio:.2}",
         program.name, args.against

@@ -194,7 +194,8 @@ impl Round {
             let Identity { name, mask_key, vouching_key, .. } = identity(index);
             Introduction::new(RUN, &name, &mask_key, &vouching_key)
         };
-        let (members, mut checking) = ((0..workers).map(introduce).collect(), 0.0);
+        let members = (0..workers).map(introduce).collect();
+        let mut checking = 0.0;
         let circle = timed(&mut checking, || Circle::new(terms, members)).map_err(Failure::internal)?;
         let silent: BTreeSet<usize> = (0..lost).map(|at| at * workers / lost).collect();
         let present = (0..workers).filter(|index| !silent.contains(index)).collect();
@@ -232,7 +233,8 @@ impl Round {
 
     /// Masks the updates, and takes the masks off their sum.
     fn masked(mut self) -> Result<(Cost, Mean), Failure> {
-        let (mut cost, mut uploads) = (Cost::default(), MaskedUploads::default());
+        let mut cost = Cost::default();
+        let mut uploads = MaskedUploads::default();
         let mut records = BTreeMap::new();
         for index in &self.present {
             let (words, sealed, record) = timed(&mut cost.client, || self.upload(*index))?;
@@ -292,7 +294,8 @@ impl Round {
         mut records: BTreeMap<usize, Record>,
         cost: &mut Cost,
     ) -> Result<Masks, Failure> {
-        let (salts, parts) = (uploads.salts(), uploads.parts(&self.circle));
+        let salts = uploads.salts();
+        let parts = uploads.parts(&self.circle);
         let begin = || Closing::new(self.circle.clone(), uploads.receipts().clone()).map_err(too_few);
         let closing = timed(&mut cost.coordinator, || {
             let misfit = uploads.misfit(&self.circle);
@@ -303,7 +306,8 @@ impl Round {
         let there = (0..helping.len()).filter(|helper| records.contains_key(&helping[*helper]));
         let mut steps: VecDeque<Step> =
             there.clone().flat_map(|helper| closing.handle(News::Joined(helper))).collect();
-        let (helpers, mut helped) = (there.count(), 0.0);
+        let helpers = there.count();
+        let mut helped = 0.0;
         while let Some(step) = steps.pop_front() {
             let (helper, event) = match step {
                 Step::AskVote(helper) => (helper, Event::Close { round: 0, salts: salts.clone() }),

@@ -87,7 +87,8 @@ pub(super) fn measure(args: &Args) -> Result<(), Failure> {
     let spec = args.spec()?;
     let places: Vec<DataArg> = args.data.iter().cloned().collect();
     let train = Library::new(&places, DIGITS, data::TableKeys::default()).load(&spec)?.train;
-    let (mut bare, mut whole) = (Vec::new(), Vec::new());
+    let mut bare = Vec::new();
+    let mut whole = Vec::new();
     let mut cohort = 0;
     for _ in 0..3 {
         let (cost, members) = simulated(args, &spec, &train, threads)?;
@@ -97,8 +98,10 @@ pub(super) fn measure(args: &Args) -> Result<(), Failure> {
     }
     let memory = args.memory.iter().map(|clients| peak(args, *clients)).collect::<Result<Vec<_>, _>>()?;
     let least = |costs: &[Cost], part: fn(&Cost) -> f64| costs.iter().map(part).fold(f64::INFINITY, f64::min);
-    let (bare_s, whole_s) = (least(&bare, |c| c.0), least(&whole, |c| c.0));
-    let (bare_cpu, whole_cpu) = (least(&bare, |c| c.1), least(&whole, |c| c.1));
+    let bare_s = least(&bare, |c| c.0);
+    let whole_s = least(&whole, |c| c.0);
+    let bare_cpu = least(&bare, |c| c.1);
+    let whole_cpu = least(&whole, |c| c.1);
     let result = json!({
         "clients": args.clients, "cohort": cohort, "rounds": args.rounds, "epochs": args.epochs,
         "threads": threads, "bare_seconds": bare_s, "simulation_seconds": whole_s,
@@ -215,7 +218,8 @@ fn text(result: &Value) -> String {
     let number = |key: &str| result[key].as_f64().unwrap_or(f64::NAN);
     let percent = |key: &str| table::percent(number(key));
     let cost = |what: &str| {
-        let (wall, cpu) = (format!("{what}_seconds"), format!("{what}_cpu_seconds"));
+        let wall = format!("{what}_seconds");
+        let cpu = format!("{what}_cpu_seconds");
         format!("{:.2} s, {:.2} processor seconds", number(&wall), number(&cpu))
     };
     let pairs = [

@@ -92,7 +92,8 @@ fn chance(differences: &[f64]) -> Option<f64> {
 fn correct(found: &mut [Option<Difference>]) {
     let mut chances: Vec<&mut f64> = found.iter_mut().flatten().filter_map(|one| one.p.as_mut()).collect();
     chances.sort_by(|a, b| a.total_cmp(b));
-    let (count, mut worst) = (chances.len(), 0.0_f64);
+    let count = chances.len();
+    let mut worst = 0.0_f64;
     for (rank, p) in chances.into_iter().enumerate() {
         worst = worst.max((*p * (count - rank) as f64).min(1.0));
         *p = worst;

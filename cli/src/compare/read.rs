@@ -67,7 +67,8 @@ pub(super) struct Line {
 
 impl From<training::Line> for Line {
     fn from(line: training::Line) -> Self {
-        let (metrics, expected) = (line.metrics, line.client_accuracy_worst_decile);
+        let metrics = line.metrics;
+        let expected = line.client_accuracy_worst_decile;
         let clients = metrics.clients.as_ref();
         let personal = clients.and_then(|clients| clients.personal.as_ref());
         let worst = metrics.client_metrics.iter().map(|(name, spread)| (name.clone(), spread.worst_decile));
@@ -159,7 +160,8 @@ fn read(folder: &Path) -> Result<Run, Failure> {
     let known = |key: &'static str| Some((key, summary[key].as_f64()?));
     let clients = [TUNED, UNSEEN, UNSEEN_TUNED].into_iter().filter_map(known).collect();
     let seed = spec.seed;
-    let (mut name, mut data) = (None, BTreeMap::new());
+    let mut name = None;
+    let mut data = BTreeMap::new();
     // Through text, in which 0.1 is what somebody typed, whatever its precision.
     let text = serde_json::to_string(&spec).map_err(Failure::internal)?;
     let mut settings: Value = serde_json::from_str(&text).map_err(Failure::internal)?;
@@ -195,7 +197,8 @@ fn read(folder: &Path) -> Result<Run, Failure> {
             settings.retain(|key, _| !["cohort", "vetting"].contains(&key.as_str()));
         }
     }
-    let (folder, theory) = (folder.to_owned(), Theory::of(&spec));
+    let folder = folder.to_owned();
+    let theory = Theory::of(&spec);
     Ok(Run { folder, settings, data, seed, name, lines, theory, classes, clients })
 }
 

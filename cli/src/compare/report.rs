@@ -268,7 +268,8 @@ impl Report<'_> {
     }
 
     fn object(&self, at: usize, budget: Budget) -> Value {
-        let (row, target) = (&self.rows[at], self.question.target);
+        let row = &self.rows[at];
+        let target = self.question.target;
         let json = |over: Option<Over>| over.map(Over::json);
         let of = |measure: Measure| json(self.over(at, &measure));
         let to = |part: usize| {
@@ -277,7 +278,8 @@ impl Report<'_> {
         let seeds = row.seeds();
         let values =
             |of: &BTreeMap<u64, f64>| -> Value { seeds.iter().map(|seed| json!(of.get(seed))).collect() };
-        let (mut metrics, mut by_seed) = (Map::new(), Map::new());
+        let mut metrics = Map::new();
+        let mut by_seed = Map::new();
         for (measure, found) in &self.measured[at] {
             metrics.insert(measure.key(), json!(json(self.over(at, measure))));
             by_seed.insert(measure.key(), values(found));

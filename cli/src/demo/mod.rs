@@ -187,9 +187,11 @@ async fn train(
 
 fn report(args: &Args, planned: &Planned, trained: &Trained, folder: &folder::Folder) -> Result<(), Failure> {
     let last = trained.metrics.last();
-    let (accuracy, loss) = (last.and_then(|line| line.eval_accuracy), last.and_then(|line| line.eval_loss));
+    let accuracy = last.and_then(|line| line.eval_accuracy);
+    let loss = last.and_then(|line| line.eval_loss);
     let sum = |part: fn(&Metrics) -> u64| trained.metrics.iter().map(part).sum::<u64>();
-    let (down, up) = (sum(|line| line.bytes_down), sum(|line| line.bytes_up));
+    let down = sum(|line| line.bytes_down);
+    let up = sum(|line| line.bytes_up);
     let rounds = trained.metrics.len();
     if args.json {
         return output::line(json!({

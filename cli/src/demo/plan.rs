@@ -247,7 +247,9 @@ impl Planned {
             Some(other) => tag(other),
             None => "whole".into(),
         };
-        let (data, model, algorithm) = (&data.name, self.model_kind(), &algorithm.kind);
+        let data = &data.name;
+        let model = self.model_kind();
+        let algorithm = &algorithm.kind;
         let read = self.read.as_ref().map(|read| format!("{read}\n")).unwrap_or_default();
         format!(
             "{read}{workers} workers share {data} ({partition}); {model}, {algorithm}, {rounds} rounds, seed {seed}"

@@ -127,7 +127,10 @@ impl Asked {
         let first = self.status(address).await?;
         let members =
             first.members.iter().filter(|peer| peer.live && peer.reachable && !peer.address.is_empty());
-        let (mut sum, mut mass, mut peers, mut header) = (Vec::new(), 0.0, Vec::new(), None);
+        let mut sum = Vec::new();
+        let mut mass = 0.0;
+        let mut peers = Vec::new();
+        let mut header = None;
         for peer in members {
             let w = self.status(&peer.address).await?.w;
             let (theirs, model) = self.model(&peer.address).await?;

@@ -52,7 +52,8 @@ impl PeersPlan<'_> {
         let addresses = loopback::free_addresses(self.peers).map_err(Failure::internal)?;
         let mut processes = Vec::new();
         for index in 0..self.peers {
-            let (name, config) = (name(index), self.config(index, &addresses)?);
+            let name = name(index);
+            let config = self.config(index, &addresses)?;
             ca::peer(&authority.join("authority.pem"), &name, LIFE_S, &config.identity)?;
             processes.push(loopback::start(self.folder, "peer", &name, &config, &[], None)?);
         }
@@ -91,10 +92,12 @@ impl Peers {
         &mut self,
         mut tell: impl FnMut(u64, usize),
     ) -> Result<Vec<(SocketAddr, PeerStatusReply)>, Failure> {
-        let (mut moved, mut slowest) = (Instant::now(), 0);
+        let mut moved = Instant::now();
+        let mut slowest = 0;
         loop {
             tokio::time::sleep(LOOK).await;
-            let (mut statuses, mut running) = (Vec::new(), 0);
+            let mut statuses = Vec::new();
+            let mut running = 0;
             for (process, address) in self.processes.iter_mut().zip(&self.addresses) {
                 if !process.is_running() {
                     continue;

@@ -41,7 +41,8 @@ pub(crate) struct Args {
 /// Computes, draws and says where.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     output::refuse_existing(&args.to, args.force)?;
-    let (run, ledger) = (&args.run, args.run.ledger()?);
+    let run = &args.run;
+    let ledger = args.run.ledger()?;
     // Draws itself on a terminal only.
     let bar = ProgressBar::new(u64::from(TANGENTS) + ROUNDS);
     let trade_off = trade_off(&ledger, &bar);

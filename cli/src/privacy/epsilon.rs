@@ -32,7 +32,8 @@ pub(crate) struct Args {
 
 /// Computes and prints.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    let (run, group) = (&args.run, args.group);
+    let run = &args.run;
+    let group = args.group;
     warn_of_delta(run.delta, run.setting.population());
     let (all, (accountant, answer)) = ask(args.accountant, &run.ledger()?, run.delta, group.get());
     let epsilon = answer.map_err(|why| {
@@ -52,6 +53,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if !all.is_empty() {
         output::line(format!("{}\n", answers_text(&all)))?;
     }
-    let (epsilon, accountant) = (show(epsilon), accountant.name());
+    let epsilon = show(epsilon);
+    let accountant = accountant.name();
     output::line(format!("epsilon {epsilon} at delta {:e} by `{accountant}`: {}", run.delta, run.text()))
 }

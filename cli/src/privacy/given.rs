@@ -33,7 +33,8 @@ impl Run {
 
     /// Description for people.
     pub(super) fn text(&self) -> String {
-        let (noise, setting) = (self.noise_multiplier.get(), self.setting.text());
+        let noise = self.noise_multiplier.get();
+        let setting = self.setting.text();
         format!("{} rounds with noise multiplier {noise}, {setting}", self.rounds)
     }
 }
@@ -80,7 +81,9 @@ impl Limit {
             });
             return output::line(joined(self.setting.json(), run));
         }
-        let (budget, delta, setting) = (self.epsilon, self.delta, self.setting.text());
+        let budget = self.epsilon;
+        let delta = self.delta;
+        let setting = self.setting.text();
         let cost = format!("{} by `{}`", show(epsilon), accountant.name());
         output::line(format!("{found} epsilon {budget} at delta {delta:e} (cost: {cost}); {setting}"))
     }

@@ -150,7 +150,8 @@ impl Args {
     }
 
     fn rounds(&self) -> Result<Vec<Round>, Failure> {
-        let (local, assumption) = (self.local(), self.assumption());
+        let local = self.local();
+        let assumption = self.assumption();
         if let Assumption::StronglyConvex { .. } = assumption {
             return strongly_convex(local, assumption, self.rounds).map_err(Failure::usage);
         }

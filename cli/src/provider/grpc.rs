@@ -37,7 +37,8 @@ impl Provider for Answering {
                 "`shape` has {given} numbers, expected inputs, channels, height and width"
             )));
         };
-        let (ask, served) = (Ask { shape, inputs, classes: size(&classes) }, Arc::clone(&self.0));
+        let ask = Ask { shape, inputs, classes: size(&classes) };
+        let served = Arc::clone(&self.0);
         let answered = spawn_blocking(move || (scores(&served, &ask), served)).await;
         let (scores, served) = answered.map_err(|error| Status::internal(error.to_string()))?;
         let scores = scores.map_err(Status::invalid_argument)?;

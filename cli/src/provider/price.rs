@@ -12,7 +12,8 @@ pub(crate) fn note_of_run(spec: &RunSpec) {
 }
 
 fn text(spec: &RunSpec) -> Option<String> {
-    let (name, Queries { update, run, always }) = (spec.provider()?, spec.queries()?);
+    let name = spec.provider()?;
+    let Queries { update, run, always } = spec.queries()?;
     let whole = run.map_or_else(String::new, |run| format!(", {} in all", count(run)));
     let all =
         if spec.asks_for_all() { "; each update asks for all examples of its worker besides" } else { "" };

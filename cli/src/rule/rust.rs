@@ -283,7 +283,8 @@ struct Method<'a> {
 
 impl<'a> Method<'a> {
     fn new(formulas: &'a Formulas, read: BTreeMap<usize, &'a str>) -> Self {
-        let (said, given) = (BTreeMap::new(), BTreeSet::new());
+        let said = BTreeMap::new();
+        let given = BTreeSet::new();
         let are_vectors = formulas.are_vectors();
         Self { formulas, are_vectors, read, said, given, numbers: Vec::new(), vectors: Vec::new() }
     }
@@ -303,7 +304,8 @@ impl<'a> Method<'a> {
             (None, Node::Number(name)) => self.number(name),
             (None, Node::Constant(value)) => format!("{value:?}"),
             (None, Node::Power(a, b)) => {
-                let (a, b) = (self.say(*a), self.say(*b));
+                let a = self.say(*a);
+                let b = self.say(*b);
                 self.numbers.push(format!("let n{at} = libm::pow({a}, {b});"));
                 format!("n{at}")
             }

@@ -66,7 +66,8 @@ pub(super) fn run(program: &Program) -> Result<Report, String> {
     let own = || Federation::new(NAME, &params);
     let weighting = [("weighting".to_owned(), serde_json::json!(program.weighting))];
     let mut fedavg = Federation::new("fedavg", &weighting.into_iter().collect())?;
-    let (mut plain, mut lossy) = (own()?, own()?);
+    let mut plain = own()?;
+    let mut lossy = own()?;
     lossy.read = READ;
     let start = plain.distance(program.weighting);
     [&mut plain, &mut lossy, &mut fedavg].into_iter().for_each(Federation::train);
@@ -157,7 +158,8 @@ impl Federation {
 
     /// One client's round: its upload as the server reads it.
     fn client(&mut self, client: usize) -> Vectors<f64> {
-        let (down, state) = (&self.server, &self.clients[client]);
+        let down = &self.server;
+        let state = &self.clients[client];
         let size = StepSize { lr: LR, weight_decay: 0.0, clip: None, compat: false };
         let mut steps = LocalSteps::new(&down[MODEL], &self.algorithm.plan(down, state), size);
         for _ in 0..STEPS {
@@ -201,7 +203,8 @@ impl Federation {
     fn follows(&self, server: &str, client: &str) -> bool {
         let count = self.clients.len() as f64;
         let server = &self.server[server];
-        let (mut gap, mut size) = (0.0_f64, 0.0_f64);
+        let mut gap = 0.0_f64;
+        let mut size = 0.0_f64;
         for (at, value) in server.iter().enumerate() {
             let own = |state: &Vectors<f64>| state.get(client).map_or(0.0, |vector| vector[at]);
             let mean = self.clients.iter().map(own).sum::<f64>() / count;

@@ -93,7 +93,8 @@ pub(crate) async fn export(
     };
     let (exported, head) = describe(&whole.header, whole.weights.len())?;
     let [wide, narrow] = file::constants(&whole.header, &whole.constants).map_err(damaged)?;
-    let (weights, buffers) = (bytemuck::cast_slice(&whole.weights), bytemuck::cast_slice(&whole.buffers));
+    let weights = bytemuck::cast_slice(&whole.weights);
+    let buffers = bytemuck::cast_slice(&whole.buffers);
     output::write_file(to, replace, &[&head, wide, weights, buffers, narrow])?;
     Ok(exported)
 }
@@ -112,7 +113,8 @@ async fn whole(operator: &mut Operator, wanted: Wanted<'_>) -> Result<Whole, Fai
         Some(vector) => fetch(operator, wanted, Some(vector)).await.map(|(_, values)| values),
         None => Ok(Vec::new()),
     };
-    let (buffers, constants) = (other(&header.buffers).await?, other(&header.constants).await?);
+    let buffers = other(&header.buffers).await?;
+    let constants = other(&header.constants).await?;
     Ok(Whole { header, weights, buffers, constants })
 }
 
@@ -130,7 +132,8 @@ async fn fetch(
     other: Option<&VectorRef>,
 ) -> Result<(ExportHeader, Vec<f32>), Failure> {
     let mut arriving: Arriving = None;
-    let (mut received, mut fruitless) = (0, 0);
+    let mut received = 0;
+    let mut fruitless = 0;
     while let Err(failure) = receive(operator, wanted, other, &mut arriving).await {
         let now = arriving.as_ref().map_or(0, |(_, assembler)| assembler.received());
         fruitless = if now > received { 0 } else { fruitless + 1 };
@@ -157,7 +160,8 @@ async fn receive(
         .map_or((Vec::new(), 0), |(_, assembler)| (assembler.announced().0.to_vec(), assembler.received()));
     let average = average.unwrap_or_default().to_owned();
     let vector = other.map(|other| other.digest.clone()).unwrap_or_default();
-    let (run_id, asked) = (run.to_owned(), average.clone());
+    let run_id = run.to_owned();
+    let asked = average.clone();
     let request = v1::ExportRequest { run: run_id, digest, offset, average: asked, vector, best };
     let mut stream = match operator.client.export_run(request).await {
         Ok(reply) => reply.into_inner(),
@@ -233,7 +237,9 @@ pub(crate) fn describe(header: &ExportHeader, parameters: usize) -> Result<(Expo
     let digest = Digest::from_bytes(bytes).map_err(damaged)?;
     let average = Some(header.average.clone()).filter(|name| !name.is_empty());
     let head = file::head(header, digest).map_err(damaged)?;
-    let (run, round, best) = (header.run.clone(), header.round, header.best.clone());
+    let run = header.run.clone();
+    let round = header.round;
+    let best = header.best.clone();
     Ok((Exported { run, round, digest, parameters, average, best }, head))
 }
 

@@ -138,7 +138,8 @@ fn as_text(told: &Retraining, keep: bool) -> String {
         "{again} of {rounds} rounds are trained again {start}, with the other workers ({others} so far). {run} ends."
     ));
     if !told.workers.is_empty() {
-        let (patience, names) = (told.patience_s, named(&told.workers));
+        let patience = told.patience_s;
+        let names = named(&told.workers);
         lines.push(format!("The first round waits up to {patience} s for all of them: {names}."));
     }
     if !told.absent.is_empty() {

@@ -34,7 +34,8 @@ pub(super) async fn offer(
     let (header, vectors) = model.offer();
     let bytes = header.vectors.iter().map(|vector| vector.length * 4).sum();
     let bar = bar(bytes, show);
-    let (mut sent, mut fruitless) = (0, 0);
+    let mut sent = 0;
+    let mut fruitless = 0;
     while let Err(failure) = attempt(operator, &header, &vectors, &bar).await {
         fruitless = if bar.position() > sent { 0 } else { fruitless + 1 };
         sent = bar.position();
@@ -105,7 +106,8 @@ async fn reply(
     replies: &mut Streaming<UploadReply>,
     bar: &ProgressBar,
 ) -> Result<UploadReply, Failure> {
-    let (mut seen, mut still) = (bar.position(), Duration::ZERO);
+    let mut seen = bar.position();
+    let mut still = Duration::ZERO;
     while still < STALL {
         if let Ok(reply) = timeout(LOOK, replies.message()).await {
             let closed =

@@ -141,7 +141,8 @@ fn simulated(
 /// The run that goes on for so many rounds, with the last round's learning rate and mini-batch.
 fn further(spec: &RunSpec, rounds: u64) -> RunSpec {
     let last = spec.rounds.saturating_sub(1);
-    let (lr, batch) = (spec.lr(last), spec.batch(last));
+    let lr = spec.lr(last);
+    let batch = spec.batch(last);
     let mut spec = spec.clone();
     spec.local =
         LocalSpec { lr, lr_decay: 1.0, schedule: None, warmup: 0, batch, growth: None, ..spec.local };
@@ -218,7 +219,8 @@ fn taken_out(
     let Asked { method, steps, energy, .. } = *asked;
     let spec = &point.spec;
     let lr = f64::from(spec.lr(spec.rounds.saturating_sub(1)));
-    let (climb, batch) = (Climb { steps, lr, clip: CLIP }, spec.local.batch);
+    let climb = Climb { steps, lr, clip: CLIP };
+    let batch = spec.local.batch;
     let made = match method {
         Method::Again => return Ok(None),
         Method::Uphill => {

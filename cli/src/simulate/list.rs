@@ -49,7 +49,8 @@ fn state(folder: &Path, rounds: u64) -> Value {
 
 fn text(found: &Value) -> String {
     let state = found["state"].as_str().unwrap_or_default();
-    let (done, rounds) = (&found["round"], &found["rounds"]);
+    let done = &found["round"];
+    let rounds = &found["rounds"];
     let detail = found["detail"].as_str().unwrap_or_default();
     match state {
         "finished" => {

@@ -46,7 +46,8 @@ pub(super) fn open(point: &Point, args: &Args) -> Result<Examples, Failure> {
     };
     let processes = OwnModels::new(processes);
     let opened = processes.open(&point.spec, clients).map_err(failed)?;
-    let (train, test) = (opened.train.clone(), opened.test.clone());
+    let train = opened.train.clone();
+    let test = opened.test.clone();
     let own = Some(Arc::new((processes, opened)));
     Ok(Examples { train, test, clients, digest: None, own, answers: None })
 }

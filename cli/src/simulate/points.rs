@@ -95,7 +95,8 @@ pub(super) fn run(
         done: Mutex::new(Done { finished: Vec::new(), failed: Vec::new(), failure: None, report }),
     };
     let interrupted = Arc::new(OnceLock::new());
-    let (stop, told) = (work.stop.clone(), Arc::clone(&interrupted));
+    let stop = work.stop.clone();
+    let told = Arc::clone(&interrupted);
     life::on_signal(move |why| {
         output::note(format!("{why}: stopping after the round that runs; once more: at once"));
         let _ = told.set(why);
@@ -220,7 +221,8 @@ impl Work<'_> {
 
     fn one(&self, place: usize) -> Result<Value, Failure> {
         let at = self.order[place];
-        let (point, args) = (&self.points[at], self.args);
+        let point = &self.points[at];
+        let args = self.args;
         let many = self.points.len() > 1;
         if many && !args.json {
             output::note(format!("{}/{}: {}", place + 1, self.points.len(), point.name));

@@ -102,7 +102,8 @@ fn of_classes(classes: &[Class]) -> Vec<(String, String)> {
         0 => Vec::new(),
         1..=SHOWN => classes.iter().map(each).collect(),
         many => {
-            let (f1, auc) = (mean(classes, |class| class.rates.f1), mean(classes, |class| class.auc));
+            let f1 = mean(classes, |class| class.rates.f1);
+            let auc = mean(classes, |class| class.auc);
             let text = format!("F1 {}, AUC {} on average over {many}", percent(f1), area(auc));
             vec![("classes".to_owned(), text)]
         }

@@ -95,7 +95,8 @@ impl FromStr for Seeds {
         let number = |text: &str| text.trim().parse::<u64>().map_err(|_| wrong());
         let seeds: Vec<u64> = match text.split_once("..") {
             Some((from, to)) => {
-                let (from, to) = (number(from)?, number(to)?);
+                let from = number(from)?;
+                let to = number(to)?;
                 if to.saturating_sub(from) > MOST as u64 {
                     return Err(format!("`{text}`: more than {MOST} seeds"));
                 }
@@ -109,7 +110,10 @@ impl FromStr for Seeds {
 
 /// Splits at commas outside of brackets, braces and quotes.
 fn split(text: &str) -> Vec<&str> {
-    let (mut parts, mut start, mut depth, mut quote) = (Vec::new(), 0, 0_i32, None);
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut depth = 0_i32;
+    let mut quote = None;
     for (at, c) in text.char_indices() {
         match (c, quote) {
             ('"' | '\'', None) => quote = Some(c),

@@ -20,8 +20,10 @@ const LABELLED: usize = 72;
 /// Draws the graphs of one period, or the first rounds of it.
 pub(super) fn svg(schedule: &Schedule) -> String {
     let rounds = schedule.period().unwrap_or(ROUNDS).min(ROUNDS);
-    let (across, down) = (rounds.min(ACROSS), rounds.div_ceil(ACROSS));
-    let (width, height) = (across as f64 * SIDE, down as f64 * SIDE);
+    let across = rounds.min(ACROSS);
+    let down = rounds.div_ceil(ACROSS);
+    let width = across as f64 * SIDE;
+    let height = down as f64 * SIDE;
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
          viewBox=\"0 0 {width} {height}\" font-family=\"sans-serif\">\n\
@@ -30,7 +32,8 @@ pub(super) fn svg(schedule: &Schedule) -> String {
          fill=\"#1f64b4\"/></marker></defs>\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
     );
     for round in 0..rounds {
-        let (column, row) = (round % ACROSS, round / ACROSS);
+        let column = round % ACROSS;
+        let row = round / ACROSS;
         panel(&mut out, schedule, round, column as f64 * SIDE, row as f64 * SIDE);
     }
     out.push_str("</svg>\n");
@@ -116,12 +119,15 @@ struct Edge {
 /// Draws an edge between nodes of this size.
 fn arrow(out: &mut String, edge: &Edge, size: f64) {
     let Edge { from: (x0, y0), to: (x1, y1), both, bent, label } = edge;
-    let (dx, dy) = (x1 - x0, y1 - y0);
+    let dx = x1 - x0;
+    let dy = y1 - y0;
     let length = dx.hypot(dy).max(1.0);
-    let (ux, uy) = (dx / length, dy / length);
+    let ux = dx / length;
+    let uy = dy / length;
     let gap = size + 2.0;
     let bow = if *bent { 0.12 * length } else { 0.0 };
-    let (mx, my) = (x0 + dx / 2.0 - uy * bow, y0 + dy / 2.0 + ux * bow);
+    let mx = x0 + dx / 2.0 - uy * bow;
+    let my = y0 + dy / 2.0 + ux * bow;
     let start = if *both { " marker-start=\"url(#tip)\"" } else { "" };
     let _ = writeln!(
         out,
@@ -134,7 +140,8 @@ fn arrow(out: &mut String, edge: &Edge, size: f64) {
     );
     let Some(label) = label else { return };
     // A third of the way, so that the labels of crossing edges do not meet in the middle.
-    let (lx, ly) = (x0 + dx / 3.0 - uy * (bow + 5.0), y0 + dy / 3.0 + ux * (bow + 5.0));
+    let lx = x0 + dx / 3.0 - uy * (bow + 5.0);
+    let ly = y0 + dy / 3.0 + ux * (bow + 5.0);
     let _ = writeln!(
         out,
         "<text x=\"{lx:.1}\" y=\"{ly:.1}\" font-size=\"9\" text-anchor=\"middle\" \

@@ -27,7 +27,8 @@ pub(crate) fn find(model: Option<&String>, stop: &CancellationToken) -> Result<O
     let cannot =
         |error| Failure::internal(format!("the line to the model's process cannot be used: {error}"));
     let line = UnixStream::from(stdin().as_fd().try_clone_to_owned().map_err(cannot)?);
-    let (watched, stop) = (line.try_clone().map_err(cannot)?, stop.clone());
+    let watched = line.try_clone().map_err(cannot)?;
+    let stop = stop.clone();
     thread::spawn(move || {
         wait_until_closed(&watched);
         stop.cancel();

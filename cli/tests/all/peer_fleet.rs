@@ -6,7 +6,7 @@ use serde_json::Value;
 use starling::loopback;
 use std::{
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Child, Command},
     time::{Duration, Instant},
 };
 

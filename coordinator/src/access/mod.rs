@@ -170,7 +170,8 @@ impl Access {
 
     /// Writes into the audit log, beside whatever goes on.
     pub(crate) fn note(&self, note: Note) {
-        let (store, time_ms) = (Arc::clone(&self.store), Clock::unix_ms());
+        let store = Arc::clone(&self.store);
+        let time_ms = Clock::unix_ms();
         tokio::task::spawn_blocking(move || {
             if let Err(error) = store.access().note(note, time_ms) {
                 tracing::error!(%error, "the audit log could not be written");

@@ -25,7 +25,8 @@ impl Attempts<'_> {
     pub(super) fn begin(&mut self, out: &mut Vec<Action>) {
         self.open.opened_at = self.now;
         self.open.shortfalls = 0;
-        let (round, cohort) = (self.open.round, self.open.names());
+        let round = self.open.round;
+        let cohort = self.open.names();
         let deadline_s = self.rules.deadline_ms / 1_000;
         out.push(Action::Publish(RunEvent::RoundOpened { round, cohort: cohort.clone(), deadline_s }));
         self.open.arm_deadline(self.now + self.rules.deadline_ms, out);
@@ -125,7 +126,8 @@ impl Attempts<'_> {
             }
             // The same order again would change nothing for one that hangs.
             if stuck.contains(&worker) {
-                let (worker, reason) = (worker.clone(), AbandonReason::Deadline);
+                let worker = worker.clone();
+                let reason = AbandonReason::Deadline;
                 out.push(Action::Abandon { worker, round: self.open.round, reason });
             }
             self.open.cohort.insert(worker.clone(), Member::Training);

@@ -33,7 +33,8 @@ impl Machine {
                 // With another secret its masks may fit.
                 Some(Member::Training | Member::Lost | Member::Rejected(RejectReason::Masks)) => {
                     if was_lost {
-                        let (round, worker) = (self.round_of(worker), worker.to_owned());
+                        let round = self.round_of(worker);
+                        let worker = worker.to_owned();
                         out.push(Action::Publish(RunEvent::WorkerReturned { round, worker }));
                     }
                     self.open.cohort.insert(worker.to_owned(), Member::Training);
@@ -166,7 +167,8 @@ impl Machine {
     }
 
     pub(super) fn reject(&mut self, worker: &str, round: u64, refusal: Refusal, out: &mut Vec<Action>) {
-        let (reason, detail) = (refusal.reason, refusal.detail.clone());
+        let reason = refusal.reason;
+        let detail = refusal.detail.clone();
         self.answer(worker, round, Decision::Reject(refusal), out);
         if reason.is_fault() {
             self.roster.strike(worker, self.rules.quarantine_after, out);
@@ -357,7 +359,9 @@ impl Machine {
     pub(super) fn deadline(&mut self, out: &mut Vec<Action>) {
         let late = self.open.unanswered();
         if !late.is_empty() {
-            let (round, workers, stuck) = (self.open.round, late.clone(), self.attempts().stuck_among(&late));
+            let round = self.open.round;
+            let workers = late.clone();
+            let stuck = self.attempts().stuck_among(&late);
             out.push(Action::Publish(RunEvent::Late { round, workers, stuck }));
         }
         if self.open.updates() >= self.open.needed(&self.rules) {

@@ -549,7 +549,8 @@ impl Machine {
                 }
             }
             Token::Census { since } => {
-                let (now, needed) = (self.now, self.rules.min_workers);
+                let now = self.now;
+                let needed = self.rules.min_workers;
                 if self.census.as_mut().is_some_and(|census| census.expire(since, now, needed, out)) {
                     self.close_census(out);
                 }

@@ -334,7 +334,8 @@ impl OpenRound {
     /// Asks for the commit of the round.
     pub(super) fn commit(&self, phase: &mut Phase, pace: &Pace, roster: &Roster, out: &mut Vec<Action>) {
         *phase = Phase::Committing;
-        let (round, population) = (self.round, roster.members.len());
+        let round = self.round;
+        let population = roster.members.len();
         out.push(Action::Commit {
             round,
             counted: pace.counted(self),

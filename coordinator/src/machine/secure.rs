@@ -136,10 +136,12 @@ impl Unmasking<'_> {
         if !self.rules.secure || self.open.shortfalls < ATTEMPTS {
             return false;
         }
-        let (updates, needed, last) =
-            (self.open.updates(), self.open.needed(self.rules), self.open.last_refusal());
+        let updates = self.open.updates();
+        let needed = self.open.needed(self.rules);
+        let last = self.open.last_refusal();
         let reason = format!("{updates} of at least {needed} updates after {ATTEMPTS} tries{last}");
-        let (voids, is_counted) = (self.open.voids, !self.open.lost_objected(self.roster));
+        let voids = self.open.voids;
+        let is_counted = !self.open.lost_objected(self.roster);
         self.void(reason, None, out);
         if !is_counted {
             // The next one has another circle, and waits for owners as this one did.

@@ -9,7 +9,9 @@ pub(super) fn offer_sum<'a>(
     workers: impl IntoIterator<Item = &'a str>,
     offer: impl Fn(&str) -> Decision,
 ) -> Decision {
-    let (mut wanted, mut counted, mut names) = (None, None, BTreeSet::new());
+    let mut wanted = None;
+    let mut counted = None;
+    let mut names = BTreeSet::new();
     for worker in workers {
         if !names.insert(worker) {
             return Decision::reject(RejectReason::Facts, format!("`{worker}` is twice in a sum"));

@@ -81,7 +81,8 @@ impl Tasks<'_> {
         let asked = self.open.cohort.keys().filter(|worker| !before.contains(*worker));
         let cohort: Vec<String> = asked.cloned().collect();
         if !cohort.is_empty() {
-            let (round, deadline_s) = (self.open.round, self.rules.deadline_ms / 1_000);
+            let round = self.open.round;
+            let deadline_s = self.rules.deadline_ms / 1_000;
             self.out.insert(at, Action::Publish(RunEvent::RoundOpened { round, cohort, deadline_s }));
         }
         next
@@ -101,7 +102,8 @@ impl Tasks<'_> {
         self.roster.forgive(worker);
         self.open.shortfalls = 0;
         self.roster.committed.insert(worker.to_owned(), version);
-        let (round, worker) = (self.open.round, worker.to_owned());
+        let round = self.open.round;
+        let worker = worker.to_owned();
         let staleness = round.saturating_sub(version);
         self.state.late.remove(&worker);
         self.state.untold.push((worker.clone(), version));
@@ -171,7 +173,8 @@ impl Tasks<'_> {
 
     /// Ends the tasks whose updates would be refused for their age, whenever they came.
     fn give_up_stale(&mut self) {
-        let (round, most) = (self.open.round, self.state.rules.max_staleness());
+        let round = self.open.round;
+        let most = self.state.rules.max_staleness();
         let mut tasks = self.state.async_state.tasks.clone();
         tasks.retain(|_, version| round - *version > most);
         for (worker, version) in tasks {

@@ -98,7 +98,8 @@ impl PrivateAggregator {
     /// With the largest number of rounds that fits, and who holds the rest.
     pub fn admit(&self, journal: &Journal, rounds: u64, active: &[Active<'_>]) -> Result<(), AdmissionError> {
         let Some((event, each)) = self.whole(rounds) else { return Ok(()) };
-        let (mut ledger, mut reserved) = (journal.ledger().clone(), Vec::new());
+        let mut ledger = journal.ledger().clone();
+        let mut reserved = Vec::new();
         for run in active {
             let Some((rest, each)) = run.rest(journal).zip(run.aggregator.plan().each_round.as_ref()) else {
                 continue;

@@ -366,7 +366,9 @@ impl PrivateAggregator {
         rotation: Rotation,
     ) -> Result<Vectors, AggregationError> {
         let shares = sum.shares.as_ref().ok_or(AggregationError::NoShares)?;
-        let (count, least, most) = (sum.count as u64, shares.least().get(), shares.most().get());
+        let count = sum.count as u64;
+        let least = shares.least().get();
+        let most = shares.most().get();
         if count < least {
             return Err(AggregationError::FewShares { count, least });
         }
@@ -424,7 +426,8 @@ impl PrivateAggregator {
         let noise = if let Some(noise) = self.correlated.get() {
             noise
         } else {
-            let (grid, parameters) = (sum.grid, self.facts.parameters);
+            let grid = sum.grid;
+            let parameters = self.facts.parameters;
             let made = CorrelatedNoise::new(strategy, self.plan.noise_multiplier, grid, parameters)?;
             self.correlated.get_or_init(|| made)
         };

@@ -199,7 +199,8 @@ impl Relay {
             return false;
         }
         let Some(run) = self.parts.fleet.run(&header.run) else { return false };
-        let (worker, round) = (header.worker.clone(), header.round);
+        let worker = header.worker.clone();
+        let round = header.round;
         let offer = run.ask(|reply| Command::Offer { worker, round, reply }).await;
         !matches!(offer, None | Some(crate::machine::Decision::Reject(_)))
     }

@@ -292,7 +292,8 @@ impl Region {
     async fn deliver(&mut self, upload: Delivery) -> Decision {
         let Delivery { worker, round, facts, fold_facts, payload } = upload;
         let decision = self.offer(&worker, round);
-        let (shared, own) = (Arc::clone(&self.shared), self.round(round));
+        let shared = Arc::clone(&self.shared);
+        let own = self.round(round);
         let Some(round) = own.filter(|_| decision == Decision::Accept) else { return decision };
         let mut accumulators = std::mem::take(&mut round.accumulators);
         let folded = tokio::task::spawn_blocking(move || {
@@ -323,7 +324,8 @@ impl Region {
             round.members.dismiss(worker);
         }
         let detail = format!("relay `{}` refused the update ({}): {detail}", self.relay.name, reason.label());
-        let (run, rejected) = (self.shared.id.clone(), reason.into());
+        let run = self.shared.id.clone();
+        let rejected = reason.into();
         // A coordinator that does not know of refusals at relays takes it for a decline.
         let reason = DeclineReason::Training.into();
         let decline = Decline { run, round, reason, detail, rejected, ..Decline::default() };
@@ -332,7 +334,9 @@ impl Region {
 
     fn send_due(&mut self) {
         let now = Instant::now();
-        let (answers, relay, shared) = (&self.answers.0, &self.relay, &self.shared);
+        let answers = &self.answers.0;
+        let relay = &self.relay;
+        let shared = &self.shared;
         for round in self.rounds.iter_mut().filter(|round| round.due().is_some_and(|due| due <= now)) {
             let accumulators = std::mem::take(&mut round.accumulators);
             let summed = round.members.send();
@@ -349,7 +353,9 @@ impl Region {
                 summed,
                 ..UploadHeader::default()
             };
-            let (relay, answers, key) = (Arc::clone(relay), answers.clone(), round.key.clone());
+            let relay = Arc::clone(relay);
+            let answers = answers.clone();
+            let key = round.key.clone();
             round.sending = Some(AbortOnDropHandle::new(tokio::spawn(async move {
                 let verdict = send_sum(&relay.link, header, accumulators).await;
                 let _ = answers.send((key, verdict)).await;
@@ -366,7 +372,8 @@ impl Region {
             return round.members.confirm(at);
         }
         let (run, round, workers) = (&self.shared.id, key.round, round.members.lose());
-        let (reason, why) = (verdict.reason().label(), &verdict.detail);
+        let reason = verdict.reason().label();
+        let why = &verdict.detail;
         tracing::warn!(run, round, reason, why, updates = workers.len(), "the coordinator refused a sum");
         if matches!(verdict.reason(), RejectReason::StaleRound | RejectReason::UnknownRun) {
             // It tells everybody that the round is over.

@@ -103,7 +103,9 @@ impl Relay {
         let UpstreamSession { out, messages, seat, .. } = joined;
         let uplink = Uplink { number: session.number, out: out.clone() };
         lock(&self.uplinks).insert(worker.to_owned(), uplink);
-        let (relay, session, name) = (Arc::clone(self), session.clone(), worker.to_owned());
+        let relay = Arc::clone(self);
+        let session = session.clone();
+        let name = worker.to_owned();
         let number = session.number;
         let task = tokio::spawn(async move {
             relay.listen(&name, &session, messages, out).await;

@@ -50,7 +50,9 @@ pub(super) async fn send_sum(
         match offer_sum(link, &header, &parts).await {
             Ok(verdict) => return verdict,
             Err(status) => {
-                let (run, round, why) = (&header.run, header.round, status.message());
+                let run = &header.run;
+                let round = header.round;
+                let why = status.message();
                 tracing::warn!(run, round, why, "a sum did not arrive, offering it again");
             }
         }
@@ -65,7 +67,8 @@ async fn offer_sum(
     parts: &[Bytes],
 ) -> Result<UploadVerdict, Status> {
     let (start, started) = oneshot::channel();
-    let (mut start, parts) = (Some(start), parts.to_vec());
+    let mut start = Some(start);
+    let parts = parts.to_vec();
     let payload =
         stream::once(started).filter_map(|offset| future::ready(offset.ok())).flat_map(move |offset| {
             let chunk = |chunk| UploadRequest { body: Some(Sent::Chunk(chunk)) };

@@ -40,7 +40,8 @@ pub(crate) struct VectorCache {
 impl VectorCache {
     /// A cache that expects nothing.
     pub(super) fn new(link: Arc<UpstreamLink>, parts: &RunContext) -> Self {
-        let (store, fleet) = (Arc::clone(&parts.store), Arc::clone(&parts.fleet));
+        let store = Arc::clone(&parts.store);
+        let fleet = Arc::clone(&parts.fleet);
         Self { link, store, fleet, runs: Mutex::default(), fetching: Mutex::default() }
     }
 
@@ -103,7 +104,8 @@ impl VectorCache {
             return Ok(Some(self.link.vectors()?.fetch(request.clone()).await?.into_inner()));
         };
         // Goes on if the worker that asks has no more patience: the next one finds what has arrived.
-        let (cache, run) = (Arc::clone(self), request.run.clone());
+        let cache = Arc::clone(self);
+        let run = request.run.clone();
         let fetched = tokio::spawn(async move { cache.fetch_once(&run, digest, length).await });
         fetched.await.map_err(|error| Status::internal(error.to_string()))??;
         Ok(None)

@@ -373,7 +373,8 @@ impl Actor {
                     self.secure_round().tell_members(&worker);
                 }
                 Action::AskModel { worker } => {
-                    let (run, spec) = (self.shared.id.clone(), self.shared.spec_json.clone());
+                    let run = self.shared.id.clone();
+                    let spec = self.shared.spec_json.clone();
                     self.send(&worker, Body::Model(v1::FirstWeightsRequest { run, spec }));
                 }
                 Action::Agree { told } => Box::pin(self.agree(told)).await,
@@ -481,7 +482,8 @@ impl Actor {
             let _ = reply.send(Decision::reject(RejectReason::Shape, reason.as_str()));
             return self.handle(Event::Failed { reason }).await;
         }
-        let (store, mut record) = (Arc::clone(&self.parts.store), self.record.clone());
+        let store = Arc::clone(&self.parts.store);
+        let mut record = self.record.clone();
         let begun = tokio::task::spawn_blocking(move || {
             begin_run(store.blobs(), &mut record, model).map(|()| record)
         })
@@ -504,7 +506,8 @@ impl Actor {
             }
         }
         self.record.history.founders.insert(worker.clone());
-        let (parameters, model_digest) = (self.record.length, self.record.vectors[MODEL]);
+        let parameters = self.record.length;
+        let model_digest = self.record.vectors[MODEL];
         self.publish(RunEvent::ModelReceived { worker, parameters, model_digest });
         self.persist().await;
         let _ = reply.send(Decision::Accept);
@@ -536,7 +539,9 @@ impl Actor {
         if let Err(error) = self.reload(record) {
             return self.handle(Event::Failed { reason: error.to_string() }).await;
         }
-        let (columns, inputs, classes) = (schema.columns(), schema.inputs(), schema.classes());
+        let columns = schema.columns();
+        let inputs = schema.inputs();
+        let classes = schema.classes();
         let predicts = schema.predicts().to_owned();
         self.publish(RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes });
         tracing::info!(run = self.shared.id, model = %self.record.vectors[MODEL], "the model is made");

@@ -117,7 +117,8 @@ impl Survey {
     /// Does the same with what has arrived from a scalar on that was not looked at, or was.
     pub(super) fn extend_from(&mut self, start: usize, arrived: &[f32]) {
         while let Some(&length) = self.lengths.get(self.done) {
-            let (size, at) = (BLOCK.min(length - self.within), self.seen - start);
+            let size = BLOCK.min(length - self.within);
+            let at = self.seen - start;
             let Some(block) = arrived.get(at..at + size) else { return };
             let (squares, largest) = measure(block);
             let so_far = &mut self.vectors[self.done];
@@ -134,7 +135,8 @@ impl Survey {
 /// Sum of squares and largest magnitude; the sum is not finite if an element is not.
 fn measure(block: &[f32]) -> (f64, f32) {
     const LANES: usize = 16;
-    let (mut squares, mut largest) = ([0.0_f64; LANES], [0.0_f32; LANES]);
+    let mut squares = [0.0_f64; LANES];
+    let mut largest = [0.0_f32; LANES];
     let (whole, rest) = block.as_chunks::<LANES>();
     let mut look = |lane: usize, value: f32| {
         squares[lane] += f64::from(value) * f64::from(value);

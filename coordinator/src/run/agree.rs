@@ -36,7 +36,8 @@ pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Opti
 
 /// The record with the model that its specification makes here.
 async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, String> {
-    let (host, store) = (Arc::clone(&parts.host), Arc::clone(&parts.store));
+    let host = Arc::clone(&parts.host);
+    let store = Arc::clone(&parts.store);
     let config = Arc::clone(&parts.config);
     let made = tokio::task::spawn_blocking(move || {
         let own = host.open(&record.spec).map_err(|error| error.to_string())?;
@@ -70,7 +71,8 @@ pub(super) async fn agreed(
 
 /// One schema of what workers tell. What one tells that cannot be used costs that worker its word, and nobody else.
 fn merge(told: BTreeMap<String, String>) -> Result<Agreed, String> {
-    let (mut sites, mut unusable) = (Vec::new(), Vec::new());
+    let mut sites = Vec::new();
+    let mut unusable = Vec::new();
     for (worker, text) in told {
         let read = serde_json::from_str::<Vec<Site>>(&text).map_err(|error| error.to_string());
         let checked = read.and_then(|told| {

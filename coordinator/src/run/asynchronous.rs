@@ -36,7 +36,8 @@ pub(crate) struct Batch {
 impl Batch {
     /// The updates in the buffer of a run; `None` if it has rounds.
     pub(super) fn of(spec: &RunSpec, async_state: Option<&AsyncState>, record: &RunRecord) -> Option<Self> {
-        let (rules, updates) = (spec.asynchronous?, async_state?.buffer.clone());
+        let rules = spec.asynchronous?;
+        let updates = async_state?.buffer.clone();
         let base = |one: &Buffered| Some((one.version, record.model_of(one.version)?));
         Some(Self { rules, bases: updates.iter().filter_map(base).collect(), updates })
     }
@@ -88,7 +89,9 @@ pub(super) async fn put_durably<V: Send + 'static>(
     received: V,
     put: impl Fn(&Blobs, &V) -> Result<Digest, StoreError> + Send + 'static,
 ) -> Result<Option<(V, Digest)>, String> {
-    let (store, health, stop) = (Arc::clone(&parts.store), parts.health.clone(), parts.stop.clone());
+    let store = Arc::clone(&parts.store);
+    let health = parts.health.clone();
+    let stop = parts.stop.clone();
     let kept = tokio::task::spawn_blocking(move || {
         loop {
             match put(store.blobs(), &received) {
@@ -131,7 +134,8 @@ impl Job {
         }
         for update in &batch.updates {
             let values = self.update(update.kept.digest)?;
-            let (combiner, weight) = (shared.spec.combiner, batch.rules.weight(update.staleness));
+            let combiner = shared.spec.combiner;
+            let weight = batch.rules.weight(update.staleness);
             fold_by(combiner, weight, &mut accumulators, &shared.upload, &values, &update.fold_facts());
             shared.reuse([values]);
         }
@@ -143,7 +147,8 @@ impl Job {
         let Some(update) = batch.updates.first() else { return Some(Ok(Vectors::new())) };
         let missing = || format!("the model of version {} is missing", update.version);
         let Some(base) = batch.bases.get(&update.version) else { return Some(Err(missing())) };
-        let (base, w) = (self.update(*base)?, self.update(self.record.vectors[MODEL])?);
+        let base = self.update(*base)?;
+        let w = self.update(self.record.vectors[MODEL])?;
         let mut change = Arc::unwrap_or_clone(self.update(update.kept.digest)?);
         mix(&mut change, &base, &w, batch.rules.weight(update.staleness) as f32);
         self.shared.reuse([base, w]);

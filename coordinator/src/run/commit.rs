@@ -179,7 +179,8 @@ impl Job {
     /// Lets somebody compute the server's step, where no formula says it. `None` when the coordinator stops.
     fn step_beside(&self, server: &Vectors, means: &mut Vectors) -> Option<Result<(), String>> {
         let Some(program) = self.shared.spec.algorithm.program() else { return Some(Ok(())) };
-        let (step, waits) = (self.server_step.as_deref(), || !self.stop.is_cancelled());
+        let step = self.server_step.as_deref();
+        let waits = || !self.stop.is_cancelled();
         if program.is_beside() && step.is_none() {
             return Some(Err(missing_server_step(&program.name)));
         }
@@ -205,7 +206,9 @@ impl Job {
             population: self.population,
             counted: &self.counted,
         };
-        let (blobs, health, stop) = (self.store.blobs(), &self.health, &self.stop);
+        let blobs = self.store.blobs();
+        let health = &self.health;
+        let stop = &self.stop;
         let run = self.record.id.clone();
         let put = |server: &Vectors| persevere(&run, health, stop, || blobs.put_all(server)).ok_or(());
         match means {

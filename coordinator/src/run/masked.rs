@@ -116,7 +116,8 @@ impl MaskedUploads {
         }
         self.receipts.iter().find_map(|(index, receipt)| {
             let other = *differing(circle, *index, receipt, &self.receipts).first()?;
-            let (one, other) = (circle.name(*index), circle.name(other));
+            let one = circle.name(*index);
+            let other = circle.name(other);
             Some(Misfit { reason: format!("`{one}` and `{other}` mask differently: {HINT}"), worker: None })
         })
     }

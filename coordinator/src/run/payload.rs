@@ -282,7 +282,8 @@ impl Spill {
         let mut rest = Vec::with_capacity(2 * PART);
         rest.extend_from_slice(&self.rest[ready..]);
         let values = std::mem::replace(&mut self.rest, rest);
-        let (file, at) = (Arc::clone(&self.file), self.start as u64 * 4);
+        let file = Arc::clone(&self.file);
+        let at = self.start as u64 * 4;
         self.start += ready;
         let write = move || file.write_all_at(bytemuck::cast_slice(&values[..ready]), at);
         tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?

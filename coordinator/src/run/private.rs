@@ -121,7 +121,8 @@ impl Noise {
         round: u64,
     ) -> Self {
         assert!(aggregator.has_shares() || secret.is_some(), "a round with noise was opened with its secret");
-        let (aggregator, rotation) = (Arc::clone(aggregator), spec.rotation(round));
+        let aggregator = Arc::clone(aggregator);
+        let rotation = spec.rotation(round);
         Self { aggregator, sum, secret, rotation, round, lr: spec.lr(round) }
     }
 

@@ -30,7 +30,8 @@ pub(super) fn announced(
     rounds: RangeInclusive<u64>,
     next_sequence: u64,
 ) -> Announced {
-    let (first, last) = (*rounds.start(), *rounds.end());
+    let first = *rounds.start();
+    let last = *rounds.end();
     let lines = store.metrics_from(run, first, (last - first) as usize + 1).unwrap_or_default();
     let from = next_sequence.saturating_sub(RECENT as u64);
     let log = store.events(run, from, RECENT).unwrap_or_default();

@@ -78,7 +78,8 @@ pub(crate) fn check_reset(run: &Shared) -> Result<(), ResumeError> {
 
 /// The record with which every worker begins with an empty client state.
 async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<RunRecord, ResumeError> {
-    let (store, mut record) = (Arc::clone(store), record.clone());
+    let store = Arc::clone(store);
+    let mut record = record.clone();
     let reset = move || -> Result<RunRecord, String> {
         let algorithm = record.laid_out().map_err(|error| error.to_string())?;
         let length = record.length as usize;

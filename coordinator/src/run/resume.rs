@@ -67,7 +67,8 @@ pub(super) async fn revived(
     let mut record = RunRecord { state: Stored::Active {}, ..record.clone() };
     // Where a lost file was found at the start, nobody has done that.
     record.end_secure_run();
-    let (store, checked) = (Arc::clone(store), record.clone());
+    let store = Arc::clone(store);
+    let checked = record.clone();
     let whole = tokio::task::spawn_blocking(move || verify_vectors(store.blobs(), &checked)).await;
     let damaged = |error: &dyn std::fmt::Display| ResumeError::Damaged(error.to_string());
     whole.map_err(|error| damaged(&error))?.map_err(|error| damaged(&error))?;

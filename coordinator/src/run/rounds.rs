@@ -119,7 +119,8 @@ impl Actor {
 
     /// Adds a masked update to the round's sum, if it is wanted.
     pub(super) async fn deliver_masked(&mut self, update: MaskedUpdate, reply: oneshot::Sender<Decision>) {
-        let (worker, round) = (update.worker.clone(), update.round);
+        let worker = update.worker.clone();
+        let round = update.round;
         let mut event = Event::Update { worker: worker.clone(), round, facts: MASKED };
         if self.machine.offer(&worker, round) == Decision::Accept {
             // The circle by whose lengths the update was received.
@@ -174,7 +175,8 @@ impl Actor {
         // Later events are written while the commit is under way: the log must not get ahead of these.
         self.flush();
         let record = self.record_to_close();
-        let (privacy, spec) = (&self.shared.privacy, &self.shared.spec);
+        let privacy = &self.shared.privacy;
+        let spec = &self.shared.spec;
         let Uploads { accumulators, spool, sum, means, train_loss, .. } = std::mem::take(&mut self.uploads);
         let secret = self.machine.secret().cloned();
         let is_void = spec.secure.is_some() && counted.is_empty();
@@ -252,14 +254,16 @@ impl Actor {
         self.display.forget_progress();
         let evaluation = &self.shared.spec.evaluation;
         let due = is_due(evaluation.every, round, self.shared.spec.rounds);
-        let (central, federated) = (due && evaluation.central, due && evaluation.federated);
+        let central = due && evaluation.central;
+        let federated = due && evaluation.federated;
         self.metrics.insert(metrics, central, federated);
         if self.shared.spec.secure.is_none() {
             // Masked updates are added up elsewhere, and need their memory.
             self.uploads.accumulators = accumulators;
         }
         if central {
-            let (host, shared) = (Arc::clone(&self.parts.host), Arc::clone(&self.shared));
+            let host = Arc::clone(&self.parts.host);
+            let shared = Arc::clone(&self.shared);
             self.background.evaluate(host, shared, round, model, averages);
         } else {
             self.shared.reuse(averages.into_iter().map(|(_, average)| average).chain([model]));
@@ -348,7 +352,8 @@ impl Actor {
     pub(super) fn catch_up(&mut self) {
         let Some(last) = self.record.round.checked_sub(1) else { return };
         let first = self.machine.selection().map_or(last, |selection| selection.next().min(last));
-        let (store, next_sequence) = (&self.parts.store, self.log.next_sequence());
+        let store = &self.parts.store;
+        let next_sequence = self.log.next_sequence();
         let Announced { missing_commit, lines, newest } =
             recovery::announced(store, &self.shared.id, first..=last, next_sequence);
         if let Some(event) = missing_commit {
@@ -378,14 +383,16 @@ impl Actor {
         if federated {
             self.machine.evaluate_again();
         }
-        let (round, digest) = (line.round, line.model_digest);
+        let round = line.round;
+        let digest = line.model_digest;
         self.metrics.insert(line, central, federated);
         if !central {
             return;
         }
         match recovery::models(&self.parts.store, &self.record, round, digest) {
             Ok((model, averages)) => {
-                let (host, shared) = (Arc::clone(&self.parts.host), Arc::clone(&self.shared));
+                let host = Arc::clone(&self.parts.host);
+                let shared = Arc::clone(&self.shared);
                 self.background.evaluate(host, shared, round, model, averages);
             }
             Err(error) => {
@@ -450,7 +457,8 @@ impl Actor {
                 self.machine.set_ended(End::Cancelled);
             }
             self.record.history.replaced_by = Some(run.clone());
-            let (by, worker) = (run.clone(), worker.clone());
+            let by = run.clone();
+            let worker = worker.clone();
             let subject = format!("{}/{worker}", self.shared.id);
             let deleted: Vec<String> = stale.iter().map(ToString::to_string).collect();
             let deleted = if *keep { "nothing".to_owned() } else { deleted.join(", ") };
@@ -483,7 +491,8 @@ impl Actor {
         self.record.state = state;
         self.publish(event);
         self.persist().await;
-        let (run, round) = (self.shared.id.clone(), self.record.round);
+        let run = self.shared.id.clone();
+        let round = self.record.round;
         for worker in self.machine.members() {
             let body = Body::Abandon(v1::Abandon { run: run.clone(), round, reason: reason.into() });
             self.send(worker, body);
@@ -551,8 +560,11 @@ impl Actor {
 async fn save(parts: &RunContext, record: &RunRecord, events: &[StoredEvent], note: Option<&Note>) {
     let mut pause = RETRY_FIRST;
     loop {
-        let (store, copy, batch) = (Arc::clone(&parts.store), record.clone(), events.to_vec());
-        let (note, now) = (note.cloned(), Clock::unix_ms());
+        let store = Arc::clone(&parts.store);
+        let copy = record.clone();
+        let batch = events.to_vec();
+        let note = note.cloned();
+        let now = Clock::unix_ms();
         let write = move || match note {
             Some(note) => store.save_noted(&copy, &batch, note, now),
             None => store.save(&copy, &batch, None),

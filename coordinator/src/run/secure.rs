@@ -66,7 +66,8 @@ pub(super) struct SecureRound<'a> {
 impl SecureRound<'_> {
     /// The circle of the open round, which follows from what was durable before its first assignment.
     pub(super) fn circle(&self) -> Option<Arc<Circle>> {
-        let (members, round) = (&self.record.secure.as_ref()?.members, self.round);
+        let members = &self.record.secure.as_ref()?.members;
+        let round = self.round;
         if members.is_empty() {
             return None;
         }
@@ -145,7 +146,9 @@ impl SecureRound<'_> {
 
     /// Writes the masked sum and what is sealed behind it to the disk; `None` when the coordinator stops before.
     async fn keep_masked(&mut self) -> Result<Option<[Digest; 2]>, String> {
-        let (run, parts, masked) = (&self.shared.id, self.parts, std::mem::take(&mut self.uploads.masked));
+        let run = &self.shared.id;
+        let parts = self.parts;
+        let masked = std::mem::take(&mut self.uploads.masked);
         let sum = put_durably(run, parts, masked, |blobs, masked| blobs.put_bytes(masked.sum.as_ref()));
         let Some((masked, sum)) = sum.await? else { return Ok(None) };
         let sealed = put_durably(run, parts, masked, |blobs, masked| blobs.put_bytes(&masked.all_sealed()));
@@ -160,9 +163,11 @@ impl SecureRound<'_> {
     /// Gives the reason for which the run fails. It never makes another set: the difference of the two would be somebody's
     /// update.
     pub(super) async fn restore(&mut self, state: ClosingState) -> Result<(Closing, Vec<String>), String> {
-        let (ClosingState { sum, sealed, receipts }, round) = (state, self.round);
+        let ClosingState { sum, sealed, receipts } = state;
+        let round = self.round;
         let circle = self.circle().ok_or_else(|| format!("the masked sum of round {round} has no circle"))?;
-        let (store, members) = (Arc::clone(&self.parts.store), Arc::clone(&circle));
+        let store = Arc::clone(&self.parts.store);
+        let members = Arc::clone(&circle);
         let read = tokio::task::spawn_blocking(move || {
             let sum = store.blobs().get(sum, Vec::new)?;
             let sealed = store.blobs().get(sealed, Vec::new)?;
@@ -213,7 +218,8 @@ impl SecureRound<'_> {
         let Some(circle) = self.circle() else {
             return Event::Unmasked { round, fault: Some("it has no circle".to_owned()) };
         };
-        let (masked, shared) = (std::mem::take(&mut self.uploads.masked), Arc::clone(self.shared));
+        let masked = std::mem::take(&mut self.uploads.masked);
+        let shared = Arc::clone(self.shared);
         let state = self.record.privacy.clone();
         let unmasked = tokio::task::spawn_blocking(move || {
             let MaskedUploads { mut sum, receipts, .. } = masked;

@@ -60,7 +60,8 @@ impl RunHandle {
         let shared = Shared { spill_folder: None, ..Shared::new(&record, PrivacyRules::new(None), config)? };
         let shared = Arc::new(shared);
         let (commands, received) = mpsc::channel(super::QUEUE);
-        let (summary, log) = (watch::channel(RunSummary::default()).1, watch::channel((0, false)).1);
+        let summary = watch::channel(RunSummary::default()).1;
+        let log = watch::channel((0, false)).1;
         Ok((Self { shared, number: 0, commands, summary, log }, received))
     }
 }

@@ -71,7 +71,8 @@ impl Uploads {
             let sum = aggregator.masked_sum(state, integers.widened(), updates);
             return Ok(Self { sum: Some(sum.map_err(|error| error.to_string())?), ..Self::default() });
         }
-        let (spec, algorithm) = (&shared.spec, shared.algorithm.as_ref());
+        let spec = &shared.spec;
+        let algorithm = shared.algorithm.as_ref();
         let summed = spec.summed(algorithm, shared.length);
         let decoded = spec.ring(circle.members().len()).decode(&shared.folds, &summed, integers, updates);
         let (mut means, totals) = decoded.map_err(|error| error.to_string())?;
@@ -121,7 +122,8 @@ impl Uploads {
         facts: Vec<UploadFacts>,
         shared: &Arc<Shared>,
     ) -> Result<(), String> {
-        let (mut accumulators, shared) = (std::mem::take(&mut self.accumulators), Arc::clone(shared));
+        let mut accumulators = std::mem::take(&mut self.accumulators);
+        let shared = Arc::clone(shared);
         let merged = tokio::task::spawn_blocking(move || {
             if accumulators.is_empty() {
                 accumulators = accumulators_of(shared.folds.clone(), &shared.upload);
@@ -159,8 +161,10 @@ impl Uploads {
 
     /// Writes an update to the round's file. A disk that fails is tried again until it is mended.
     async fn keep(&mut self, update: Update, shared: &Arc<Shared>, parts: &RunContext) -> Result<(), String> {
-        let (mut spool, shared) = (self.spool.take(), Arc::clone(shared));
-        let (health, stop) = (parts.health.clone(), parts.stop.clone());
+        let mut spool = self.spool.take();
+        let shared = Arc::clone(shared);
+        let health = parts.health.clone();
+        let stop = parts.stop.clone();
         let folder = parts.config.data_dir.join(FOLDER);
         let kept = tokio::task::spawn_blocking(move || {
             let Update { worker, payload, facts, draws, .. } = update;
@@ -220,7 +224,8 @@ impl Uploads {
     ) -> Result<Option<Refusal>, String> {
         let sum = self.sum.take().map_or_else(|| aggregator.sum(state), Ok);
         let mut sum = sum.map_err(|error| error.to_string())?;
-        let (shared, aggregator) = (Arc::clone(shared), Arc::clone(aggregator));
+        let shared = Arc::clone(shared);
+        let aggregator = Arc::clone(aggregator);
         let added = tokio::task::spawn_blocking(move || {
             let values = update.payload.into_values()?;
             let added = sum.add(&values);

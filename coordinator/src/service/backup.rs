@@ -37,7 +37,8 @@ pub(super) fn back_up(
     let known = known.map_err(|error| ErrorCode::Malformed.status(error.to_string()))?;
     parts.access.note(noted(peer, Action::BackedUp, ""));
     let (sender, queue) = mpsc::channel(QUEUE);
-    let (fleet, store) = (Arc::clone(&parts.fleet), Arc::clone(&parts.store));
+    let fleet = Arc::clone(&parts.fleet);
+    let store = Arc::clone(&parts.store);
     let now_ms = Clock::unix_ms();
     tokio::task::spawn_blocking(move || {
         let sent = fleet.with_snapshot(|snapshot| send(&store, snapshot, &known, now_ms, &sender));

@@ -44,7 +44,8 @@ pub(super) fn session(
     }
     let peer = peer_of(&request)?;
     let (outbox, messages) = mpsc::channel(limits::SESSION_QUEUE);
-    let (serving, inbound) = (service.clone(), request.into_inner());
+    let serving = service.clone();
+    let inbound = request.into_inner();
     service.tasks.spawn(async move { serve_session(&serving, peer, inbound, outbox).await });
     Ok(Response::new(ReceiverStream::new(messages)))
 }
@@ -197,7 +198,8 @@ fn tell_ended(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
             RunState::Failed => AbandonReason::Failed,
             _ => continue,
         };
-        let (run, round) = (summary.id, summary.committed);
+        let run = summary.id;
+        let round = summary.committed;
         let abandon = Body::Abandon(v1::Abandon { run, round, reason: reason.into() });
         parts.fleet.send(worker, CoordinatorMessage { body: Some(abandon) });
     }
@@ -264,7 +266,8 @@ async fn forward(service: &Service, worker: &str, said: Said) {
     let (run, command) = match said {
         Said::Progress(progress) => (progress.run.clone(), Command::Progress { worker, progress }),
         Said::Decline(decline) => {
-            let (round, detail) = (decline.round, decline.detail.chars().take(512).collect());
+            let round = decline.round;
+            let detail = decline.detail.chars().take(512).collect();
             let event = match decline.rejected() {
                 RejectReason::Unspecified if decline.can_settle => Event::Objects { worker, round, detail },
                 RejectReason::Unspecified => {
@@ -276,7 +279,8 @@ async fn forward(service: &Service, worker: &str, said: Said) {
             (decline.run, Command::Machine(event))
         }
         Said::Evaluation(report) => {
-            let (run, round) = (report.run.clone(), report.round);
+            let run = report.run.clone();
+            let round = report.round;
             let report = super::evaluation::read(&worker, report);
             let event = Event::Evaluated { worker, round, report };
             (run, Command::Machine(event))

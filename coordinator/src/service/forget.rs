@@ -58,7 +58,9 @@ pub(super) async fn forget(
         // A run that is under way makes room for the new one.
         check_room(&service.parts)?;
     }
-    let (planning, wanted, id) = (service.clone(), request, old.shared.id.clone());
+    let planning = service.clone();
+    let wanted = request;
+    let id = old.shared.id.clone();
     let (mut told, prepared) = tokio::task::spawn_blocking(move || plan(&planning, &id, &wanted))
         .await
         .map_err(|error| ErrorCode::Store.status(error.to_string()))?
@@ -78,7 +80,8 @@ fn plan(service: &Service, run: &str, wanted: &v1::ForgetWorkerRequest) -> Resul
     let plan = Retraining::plan(&runs, record, &worker).map_err(refused)?;
     let stale = if wanted.keep { Vec::new() } else { plan.stale().iter().map(ToString::to_string).collect() };
     let (promised_epsilon, epsilon) = price(&service.parts, run, &record.spec)?;
-    let (connected, workers) = (service.fleet().connected(), plan.workers().into_iter().collect::<Vec<_>>());
+    let connected = service.fleet().connected();
+    let workers = plan.workers().into_iter().collect::<Vec<_>>();
     let told = v1::Retraining {
         run: run.to_owned(),
         worker: worker.clone(),
@@ -156,8 +159,11 @@ fn begin_again(
     told: &v1::Retraining,
 ) -> Result<RunSummary, Status> {
     let (record, aggregator) = prepared;
-    let (now, store) = (Clock::unix_ms(), &service.parts.store);
-    let (run, worker, round) = (told.run.clone(), told.worker.clone(), told.from_round);
+    let now = Clock::unix_ms();
+    let store = &service.parts.store;
+    let run = told.run.clone();
+    let worker = told.worker.clone();
+    let round = told.from_round;
     let subject = format!("{run}/{worker}");
     let before = find_run(service.fleet(), &run)?.summary.borrow().model_digest.clone();
     let outcome = format!("ok: from round {round} on as {}; model before: {before}", record.id);

@@ -119,7 +119,9 @@ pub(super) async fn reset(
         let id = &run.shared.id;
         return Err(ErrorCode::State.status(format!("run `{id}` pays from this ledger; cancel it first")));
     }
-    let (store, name, why) = (Arc::clone(&service.parts.store), dataset.clone(), reason.clone());
+    let store = Arc::clone(&service.parts.store);
+    let name = dataset.clone();
+    let why = reason.clone();
     let reset = tokio::task::spawn_blocking(move || {
         let known = store.reset_ledger(&name, &why)?;
         Ok((known, store.journals()?))

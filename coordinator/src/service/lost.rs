@@ -27,7 +27,8 @@ pub(super) async fn learn_of_lost(service: &Service, worker: &str, heard: Vec<He
     if heard.is_empty() {
         return;
     }
-    let (service, worker) = (service.clone(), worker.to_owned());
+    let service = service.clone();
+    let worker = worker.to_owned();
     let compared = tokio::task::spawn_blocking(move || {
         heard.into_iter().try_for_each(|heard| compare(&service, &worker, heard))
     });

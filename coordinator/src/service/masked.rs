@@ -28,7 +28,8 @@ pub(super) async fn take(
     inbound: &mut Messages<UploadRequest>,
     replies: &Replies,
 ) -> Option<Decision> {
-    let (worker, round) = (header.worker.clone(), header.round);
+    let worker = header.worker.clone();
+    let round = header.round;
     // Drawn before the first assignment.
     let circle = run.shared.circle.of(round)?;
     let digest = match vet(header, &circle, run.shared.spec.lr(round)) {

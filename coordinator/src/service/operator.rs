@@ -61,7 +61,8 @@ impl Operator for Service {
         request: Request<Streaming<v1::UploadRequest>>,
     ) -> Result<Response<Self::OfferWeightsStream>, Status> {
         let (sender, replies) = mpsc::channel(2);
-        let (service, inbound) = (self.clone(), request.into_inner());
+        let service = self.clone();
+        let inbound = request.into_inner();
         self.tasks.spawn(async move {
             let stop = service.parts.stop.clone();
             tokio::select! {
@@ -234,7 +235,8 @@ async fn follow(
     loop {
         let (next, ended) = *log.borrow_and_update();
         while from < next {
-            let (store, id) = (Arc::clone(store), run.shared.id.clone());
+            let store = Arc::clone(store);
+            let id = run.shared.id.clone();
             let page = tokio::task::spawn_blocking(move || store.events(&id, from, PAGE)).await;
             let events = match page {
                 Ok(Ok(events)) if !events.is_empty() => events,

@@ -102,7 +102,8 @@ fn upload(service: &Service, request: http::Request<Body>) -> Result<http::Respo
     let serving = service.clone();
     service.tasks.spawn(async move { upload::serve(&serving, &peer, inbound, replies).await });
     let encoder = ProstCodec::<_, UploadRequest>::default().encoder();
-    let (plain, stream) = (SingleMessageCompressionOverride::default(), ReceiverStream::new(stream));
+    let plain = SingleMessageCompressionOverride::default();
+    let stream = ReceiverStream::new(stream);
     Ok(response(Body::new(EncodeBody::new_server(encoder, stream, None, plain, None))))
 }
 

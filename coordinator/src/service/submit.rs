@@ -177,7 +177,9 @@ pub(super) fn start_run(
     record: RunRecord,
     aggregator: Option<Arc<PrivateAggregator>>,
 ) -> Result<RunSummary, Status> {
-    let (id, vectors, replaced) = (record.id.clone(), record.digests(), record.history.replaces.clone());
+    let id = record.id.clone();
+    let vectors = record.digests();
+    let replaced = record.history.replaces.clone();
     let (actor, handle) = Actor::new(service.parts.clone(), record, aggregator)
         .map_err(|error| ErrorCode::Spec.status(error.to_string()))?;
     let summary = handle.summary.borrow().clone();

@@ -159,7 +159,8 @@ async fn take(
     inbound: &mut Messages<UploadRequest>,
     replies: &Replies,
 ) -> Option<Decision> {
-    let (worker, round) = (header.worker.clone(), header.round);
+    let worker = header.worker.clone();
+    let round = header.round;
     let offer = run.ask(|reply| Command::Offer { worker: worker.clone(), round, reply }).await?;
     if offer != Decision::Accept {
         if let Decision::Reject(refusal) = offer {
@@ -268,13 +269,15 @@ impl Pace {
             return None;
         }
         let received = incoming.received();
-        let (moved, due) = (received - self.from, run.shared.pace(elapsed));
+        let moved = received - self.from;
+        let due = run.shared.pace(elapsed);
         if moved < due {
             let detail = format!("{moved} bytes in {} s, expected at least {due}", elapsed.as_secs());
             return Some(Received::Refused(Refusal::new(RejectReason::TooSlow, detail)));
         }
         *self = Self { since: Instant::now(), from: received };
-        let (worker, round) = (header.worker.clone(), header.round);
+        let worker = header.worker.clone();
+        let round = header.round;
         match run.ask(|reply| Command::Offer { worker, round, reply }).await {
             Some(Decision::Accept) => None,
             Some(decision) => Some(Received::Decided(decision)),
@@ -295,7 +298,8 @@ async fn deliver(
         train_loss: Some(header.train_loss).filter(|loss| loss.is_finite()),
         seconds: header.seconds,
     };
-    let (worker, round) = (header.worker.clone(), header.round);
+    let worker = header.worker.clone();
+    let round = header.round;
     let upload = Box::new(Delivery { worker, round, facts, fold_facts, payload });
     let decision = run.ask(|reply| Command::Deliver { upload, reply }).await;
     // The payload was kept until it was folded: only now may the next one come.

@@ -115,7 +115,8 @@ impl Arrivals {
             self.park(assembler);
             return Ok(None);
         }
-        let (mut since, mut from) = (Instant::now(), assembler.received());
+        let mut since = Instant::now();
+        let mut from = assembler.received();
         while !assembler.is_complete() {
             let Ok(Some(Ok(UploadRequest { body: Some(Sent::Chunk(chunk)) }))) =
                 timeout(limits::STALL, inbound.next()).await
@@ -259,7 +260,8 @@ async fn first_of(
 
 /// Looks again when what has arrived is no longer kept.
 fn drop_later(service: &Service) {
-    let (stop, arrivals) = (service.parts.stop.clone(), Arc::clone(&service.arrivals));
+    let stop = service.parts.stop.clone();
+    let arrivals = Arc::clone(&service.arrivals);
     service.tasks.spawn(async move {
         tokio::select! {
             biased;

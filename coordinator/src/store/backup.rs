@@ -44,7 +44,8 @@ impl Snapshot {
     /// If the database fails.
     pub fn of(store: &Store) -> Result<Self, StoreError> {
         let transaction = store.database.begin_read()?;
-        let (mut vectors, mut runs) = (BTreeSet::new(), 0);
+        let mut vectors = BTreeSet::new();
+        let mut runs = 0;
         for row in transaction.open_table(RUNS)?.iter()? {
             let (id, bytes) = row?;
             vectors.extend(decode::<RunRecord>(id.value(), bytes.value())?.digests());

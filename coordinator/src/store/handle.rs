@@ -57,7 +57,8 @@ impl Handle {
         let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create(file))?;
         // A crash may have left it.
         let _ = fs::remove_file(file.with_extension(COPY));
-        let (database, owed) = (RwLock::new(Some(database)), Mutex::default());
+        let database = RwLock::new(Some(database));
+        let owed = Mutex::default();
         Ok(Self { file: file.to_owned(), database, owed })
     }
 
@@ -160,7 +161,8 @@ fn renewed(file: &Path) -> Result<Database, DatabaseError> {
 
 /// Writes each byte: `fs::copy` may share blocks of the disk instead.
 fn write_anew(from: &Path, to: &Path) -> io::Result<()> {
-    let (mut from, mut to) = (File::open(from)?, File::create(to)?);
+    let mut from = File::open(from)?;
+    let mut to = File::create(to)?;
     let mut part = vec![0; PART];
     loop {
         match from.read(&mut part)? {

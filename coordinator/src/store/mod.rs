@@ -358,7 +358,8 @@ impl Store {
         bytes: usize,
     ) -> Result<Vec<StoredEvent>, StoreError> {
         let table = self.database.begin_read()?.open_table(EVENTS)?;
-        let (mut events, mut read) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut read = 0;
         for row in table.range((run, from)..=(run, u64::MAX))?.take(limit) {
             let (_, row) = row?;
             events.push(decode(run, row.value())?);

@@ -1,6 +1,6 @@
 //! The page's memory of a run, so that a second look costs little and a thousandth costs the same.
 
-use super::promise;
+use super::privacy_cost;
 use crate::{
     run::{Command, Look, RunHandle},
     store::{Store, StoreError},
@@ -50,8 +50,10 @@ impl Known {
             (run.cohort, run.rejections, run.commit_seconds) = (cohort, rejections, commit_seconds);
             run.void_rounds = void_rounds;
         }
-        let (history, promise) = (std::mem::take(&mut self.history), self.promise.take());
-        let (shared, reading) = (handle.clone(), Arc::clone(store));
+        let history = std::mem::take(&mut self.history);
+        let promise = self.promise.take();
+        let shared = handle.clone();
+        let reading = Arc::clone(store);
         let read = tokio::task::spawn_blocking(move || read(&shared, &reading, history, promise)).await;
         let mut whole = true;
         if let Ok((history, newest, promise, error)) = read {
@@ -95,7 +97,8 @@ fn read(
 }
 
 fn catch_up(handle: &RunHandle, store: &Store, history: &mut History) -> Result<Option<History>, StoreError> {
-    let (run, ended) = (&handle.shared.id, handle.log.borrow().1);
+    let run = &handle.shared.id;
+    let ended = handle.log.borrow().1;
     let told = if ended { u64::MAX } else { handle.shared.told.load(Ordering::Relaxed) };
     let lines = store.metrics_from(run, history.next(), LINES)?;
     let all = lines.len() < LINES;

@@ -140,7 +140,8 @@ impl Looks {
         let handle = self.find(id)?;
         let run = Run::clone(&*self.look(&handle).await);
         let from = run.events.saturating_sub(events);
-        let (store, id) = (Arc::clone(&self.service.parts.store), handle.shared.id.clone());
+        let store = Arc::clone(&self.service.parts.store);
+        let id = handle.shared.id.clone();
         let read = move || {
             Ok((store.last_metrics(&id, LINES)?, store.events_within(&id, from, events as usize, LOG_BYTES)?))
         };
@@ -163,7 +164,8 @@ impl Looks {
         let handle = self.find(id)?;
         let run = self.look(&handle).await;
         let from = from.unwrap_or_else(|| run.events.saturating_sub(size));
-        let (store, id) = (Arc::clone(&self.service.parts.store), handle.shared.id.clone());
+        let store = Arc::clone(&self.service.parts.store);
+        let id = handle.shared.id.clone();
         let read = blocking(move || store.events_within(&id, from, size as usize, LOG_BYTES)).await;
         Some(read.map(|events| (run, from, events.iter().map(line).collect())))
     }

@@ -7,7 +7,8 @@ use privacy::{Journal, accountants::report};
 
 /// Promise of a run and its cost so far, from its aggregator and the ledger of its data set.
 pub(super) fn of(aggregator: &PrivateAggregator, dataset: &str, journal: Option<&Journal>) -> Privacy {
-    let (spec, plan) = (aggregator.spec(), aggregator.plan());
+    let spec = aggregator.spec();
+    let plan = aggregator.plan();
     let empty;
     let journal = if let Some(journal) = journal {
         journal

@@ -54,7 +54,8 @@ impl Hand {
         let shear = between(rng, -0.3, 0.3);
         // A rotation by 2·atan(t), from its rational form: up to 20 degrees.
         let t = between(rng, -0.175, 0.175);
-        let (cos, sin) = ((1.0 - t * t) / (1.0 + t * t), 2.0 * t / (1.0 + t * t));
+        let cos = (1.0 - t * t) / (1.0 + t * t);
+        let sin = 2.0 * t / (1.0 + t * t);
         let wide = scale * aspect;
         let middle = SIDE as f64 / 2.0;
         let strength = between(rng, 0.02, 0.14);
@@ -70,7 +71,8 @@ impl Hand {
 
     fn place(&self, point: Point) -> Point {
         let (dx, dy) = self.bend(point);
-        let (x, y) = (point.0 + dx, point.1 + dy);
+        let x = point.0 + dx;
+        let y = point.1 + dy;
         (self.origin.0 + self.x.0 * x + self.y.0 * y, self.origin.1 + self.x.1 * x + self.y.1 * y)
     }
 
@@ -83,7 +85,8 @@ impl Hand {
             let t = at - cell as f64;
             (cell, t * t * (3.0 - 2.0 * t))
         };
-        let ((column, u), (row, v)) = (locate(point.0), locate(point.1));
+        let (column, u) = locate(point.0);
+        let (row, v) = locate(point.1);
         let mix = |a: Point, b: Point, t: f64| (a.0 + (b.0 - a.0) * t, a.1 + (b.1 - a.1) * t);
         let along = |row: usize| mix(self.tremble[row][column], self.tremble[row][column + 1], u);
         mix(along(row), along(row + 1), v)
@@ -94,7 +97,8 @@ impl Hand {
 fn smooth(points: &[Point]) -> Vec<Point> {
     let n = points.len();
     if n == 2 {
-        let (a, b) = (points[0], points[1]);
+        let a = points[0];
+        let b = points[1];
         return (0..=PIECES).map(|i| between_points(a, b, i as f64 / PIECES as f64)).collect();
     }
     let closed = points[0] == points[n - 1];
@@ -147,7 +151,8 @@ fn ink(distance: &mut [f64], a: Point, b: Point, radius: f64) {
             let from = (x as f64 + 0.5 - a.0, y as f64 + 0.5 - a.1);
             let dot = from.0 * along.0 + from.1 * along.1;
             let t = if length > 0.0 { (dot / length).clamp(0.0, 1.0) } else { 0.0 };
-            let (dx, dy) = (from.0 - t * along.0, from.1 - t * along.1);
+            let dx = from.0 - t * along.0;
+            let dy = from.1 - t * along.1;
             let nearest = &mut distance[y * SIDE + x];
             *nearest = nearest.min(dx * dx + dy * dy);
         }

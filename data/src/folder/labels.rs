@@ -75,7 +75,8 @@ pub(super) fn images_by_class(folder: &Path, strays: &mut Strays) -> Result<ByCl
 }
 
 fn by_table(folder: &Path) -> Result<Option<ByClass>, DataError> {
-    let (table, lines) = (folder.join("metadata.csv"), folder.join("metadata.jsonl"));
+    let table = folder.join("metadata.csv");
+    let lines = folder.join("metadata.jsonl");
     let rows = match (table.is_file(), lines.is_file()) {
         (true, _) => rows_of_table(&table)?,
         (_, true) => rows_of_lines(&lines)?,

@@ -293,7 +293,8 @@ impl Input<'_> {
 
     /// Adds the words of a tweet whose first attribute was read.
     fn add_tweet<'de, A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        let (mut at, mut text) = (1, None);
+        let mut at = 1;
+        let mut text = None;
         while let Some(attribute) = list.next_element::<String>()? {
             if at == TWEET {
                 text = Some(attribute);

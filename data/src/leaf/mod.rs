@@ -246,7 +246,8 @@ impl Leaf {
                 length
             }
             (Inputs::Texts(length, texts), Answers::Characters(answers)) => {
-                let (mut characters, mut own) = (texts.chars(), [String::new(), String::new()]);
+                let mut characters = texts.chars();
+                let mut own = [String::new(), String::new()];
                 for (example, answer) in answers.into_iter().enumerate() {
                     let to = usize::from(of(example) == Split::Test);
                     own[to].extend(characters.by_ref().take(length).chain([answer]));
@@ -256,7 +257,8 @@ impl Leaf {
                 length + 1
             }
             (Inputs::Texts(length, names), Answers::Numbers(answers)) => {
-                let (mut characters, mut own) = (names.chars(), [Pictures::default(), Pictures::default()]);
+                let mut characters = names.chars();
+                let mut own = [Pictures::default(), Pictures::default()];
                 for (example, answer) in answers.into_iter().enumerate() {
                     let to = usize::from(of(example) == Split::Test);
                     let name: String = characters.by_ref().take(length).collect();
@@ -324,7 +326,8 @@ impl Leaf {
 
     /// Describes the training examples of a site; whole numbers are classes unless the run predicts a number.
     pub(crate) fn describe(&self, run: &DataSpec, site: &str) -> Result<Site, DataError> {
-        let (count, site) = (self.train.of.len() as u64, site.to_owned());
+        let count = self.train.of.len() as u64;
+        let site = site.to_owned();
         if count < LEAST {
             let expected = format!("at least {LEAST}: a sum over fewer tells of single ones");
             return Err(DataError::Config { key: "path", value: format!("{count} examples"), expected });
@@ -492,7 +495,9 @@ impl Fitter<'_> {
         if let Form::Texts(_) | Form::Pictures(_) = examples.inputs {
             return self.unlike("texts or images", "lists of numbers, as the schema's");
         }
-        let (mut places, mut mean, mut std) = (Vec::new(), Vec::new(), Vec::new());
+        let mut places = Vec::new();
+        let mut mean = Vec::new();
+        let mut std = Vec::new();
         for Column { name, kind } in &schema.columns {
             let place =
                 name.strip_prefix('x').and_then(|at| at.parse().ok()).filter(|at: &usize| *at < length);
@@ -529,7 +534,8 @@ impl Fitter<'_> {
     }
 
     fn text(&self, schema: &TextSchema, examples: Examples) -> Result<DatasetParts, DataError> {
-        let (length, sequence) = (self.leaf.length, self.run.sequence);
+        let length = self.leaf.length;
+        let sequence = self.run.sequence;
         let Form::Texts(texts) = examples.inputs else {
             return self.unlike("lists of numbers", "texts, as the schema's");
         };
@@ -537,7 +543,8 @@ impl Fitter<'_> {
             let expected = format!("{}, the length of the texts in {}", length - 1, self.path.display());
             return Err(DataError::Config { key: "sequence", value: sequence.to_string(), expected });
         }
-        let (numbers, vocabulary) = (Numbers::new(schema), schema.vocabulary());
+        let numbers = Numbers::new(schema);
+        let vocabulary = schema.vocabulary();
         let count = examples.of.len();
         let Ok(end) = u32::try_from(count * length) else {
             return self.unlike(format!("{} characters", count * length), format!("at most {}", u32::MAX));
@@ -563,7 +570,8 @@ fn told(site: String, classes: Vec<String>, frame: Frame, pixels: &[u8]) -> Imag
     let Frame { shape, fit, bits } = frame;
     let (sums, squares) = sums(shape, pixels).into_iter().unzip();
     let Pixels { channels, height, width } = shape;
-    let (mean, std) = (vec![0.5; channels], vec![0.5; channels]);
+    let mean = vec![0.5; channels];
+    let std = vec![0.5; channels];
     let images = ImageSchema { classes, channels, height, width, fit, bits, mean, std };
     let count = (pixels.len() / shape.len().max(1)) as u64;
     ImageSite { site, images, count, sums, squares }

@@ -41,7 +41,8 @@ pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError
         listed.into_iter().map(|examples| Group { name: String::new(), examples }).collect()
     } else {
         // An empty line is an example that is left out, but behind the last example it is nothing.
-        let (all, used) = (text.lines().count(), text.trim_end().lines().count());
+        let all = text.lines().count();
+        let used = text.trim_end().lines().count();
         let examples = job.dataset.len();
         let lines = if (used..=all).contains(&examples) { examples } else { used };
         if lines != examples {
@@ -66,7 +67,8 @@ pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError
 
 /// Examples of each name, in order of their first lines.
 fn by_line(text: &str, examples: usize) -> Vec<Group> {
-    let (mut places, mut groups) = (BTreeMap::new(), Vec::new());
+    let mut places = BTreeMap::new();
+    let mut groups = Vec::new();
     let names = text.lines().take(examples).map(str::trim).enumerate();
     for (example, name) in names.filter(|(_, name)| !name.is_empty()) {
         let at = *places.entry(name).or_insert(groups.len());

@@ -146,7 +146,9 @@ struct Job<'a> {
 
 impl Job<'_> {
     fn refuse(&self, problem: impl Into<String>) -> DataError {
-        let (kind, clients, examples) = (self.kind, self.clients, self.dataset.len());
+        let kind = self.kind;
+        let clients = self.clients;
+        let examples = self.dataset.len();
         DataError::Partition { kind, examples, clients, problem: problem.into() }
     }
 
@@ -192,7 +194,8 @@ impl Job<'_> {
     /// Gives each group to the client that has least so far, the largest first; `what` they are called.
     fn whole_groups(&self, mut groups: Vec<Group>, what: &str) -> Result<Division, DataError> {
         if groups.len() < self.clients {
-            let (found, one) = (groups.len(), what.trim_end_matches('s'));
+            let found = groups.len();
+            let one = what.trim_end_matches('s');
             return Err(self.refuse(format!("the data has only {found} {what}, and a {one} is not divided")));
         }
         // Stable, so that keys of equal size stay in the data's own order.

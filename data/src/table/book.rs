@@ -128,7 +128,8 @@ impl Lines {
 
     pub(super) fn new(commas: bool) -> Self {
         let writer = csv::WriterBuilder::new().delimiter(b'\t').flexible(true).from_writer(Vec::new());
-        let (has_commas, has_points) = (false, false);
+        let has_commas = false;
+        let has_points = false;
         let cells = Vec::new();
         Self { writer, row: 0, cells, filled: 0, wide: 0, widest: 0, commas, has_commas, has_points }
     }

@@ -87,19 +87,23 @@ impl Sheet {
         }
         let places =
             |names: &[String]| names.iter().filter_map(|name| self.find(name)).collect::<BTreeSet<_>>();
-        let (out, only) = (places(&keys.leave_out), places(&keys.only));
+        let out = places(&keys.leave_out);
+        let only = places(&keys.only);
         let client = keys.key.as_deref().map(|key| self.require("key", key)).transpose()?;
         let is_judged = |index: usize| {
             let is_left_out = out.contains(&index) || !only.is_empty() && !only.contains(&index);
             Some(index) != client && (index == at || !is_left_out)
         };
         let judge = |index: usize| {
-            let (label, wanted) = (index == at, only.contains(&index));
+            let label = index == at;
+            let wanted = only.contains(&index);
             is_judged(index).then(|| Judgement { sheet: self, at: index, keys, label, wanted }.make())
         };
         let found: Vec<Option<Result<Found, Refusal>>> =
             (0..self.names().len()).into_par_iter().map(judge).collect();
-        let (mut columns, mut label, mut left_out) = (Vec::new(), None, Vec::new());
+        let mut columns = Vec::new();
+        let mut label = None;
+        let mut left_out = Vec::new();
         for ((index, name), found) in self.names().iter().enumerate().zip(found) {
             let name = if name.is_empty() { "(no name)".to_owned() } else { name.clone() };
             if Some(index) == client {
@@ -228,7 +232,9 @@ impl<'a> Judgement<'a> {
         let name = self.name();
         let number = NumberReader { decimal: self.sheet.decimal, gaps: &self.keys.gaps };
         let others = words.without(&|word| number.is_gap(word));
-        let (mut good, mut bad, mut units) = (words.numbers, Vec::new(), BTreeSet::new());
+        let mut good = words.numbers;
+        let mut bad = Vec::new();
+        let mut units = BTreeSet::new();
         for (word, times) in &others {
             match number.read(word) {
                 Some((_, unit)) => {

@@ -50,8 +50,10 @@ pub(super) fn fit<'a>(
 ) -> Result<Fitted<'a>, Refusal> {
     let fitter = Fitter { sheet, keys };
     let places = fitter.places(&schema.columns)?;
-    let (mut columns, mut first) = (Vec::new(), 0);
-    let (mut gaps, mut unknown) = (0, BTreeMap::new());
+    let mut columns = Vec::new();
+    let mut first = 0;
+    let mut gaps = 0;
+    let mut unknown = BTreeMap::new();
     for (column, at) in schema.columns.iter().zip(places) {
         let source = ColumnSource { first, ..fitter.source(column, at, false)? };
         let (empty, strange) = source.losses(sheet);
@@ -125,7 +127,8 @@ impl Fitted<'_> {
     fn write(&self, sheet: &Sheet, rows: &[u32], values: &mut [f32]) {
         let blocks = values.par_chunks_mut(BLOCK * self.dimension).zip(rows.par_chunks(BLOCK));
         blocks.for_each(|(values, rows)| {
-            let (first, end) = (rows[0] as usize, rows[rows.len() - 1] as usize + 1);
+            let first = rows[0] as usize;
+            let end = rows[rows.len() - 1] as usize + 1;
             let mut cells = Vec::with_capacity(end - first);
             for column in &self.columns {
                 cells.clear();
@@ -190,7 +193,8 @@ impl Fitter<'_> {
                 .find(|(known, _)| fold_name(known) == fold_name(name))
                 .map(|(_, own)| own)
         };
-        let (mut places, mut missing) = (Vec::new(), Vec::new());
+        let mut places = Vec::new();
+        let mut missing = Vec::new();
         for Column { name, .. } in columns {
             match own(name) {
                 Some(told) => places.push(self.sheet.require("columns", told)?),

@@ -67,7 +67,8 @@ pub(super) fn classes(
         (None, 3..=10) if counted => Ok(Some(distinct)),
         (None, 21..) if !counted => Ok(None),
         (None, many) => {
-            let (least, most) = (distinct.first().unwrap_or(&0), distinct.last().unwrap_or(&0));
+            let least = distinct.first().unwrap_or(&0);
+            let most = distinct.last().unwrap_or(&0);
             let said = format!(
                 "column {name} holds {many} different whole numbers from {least} to {most}: set `predicts` to \
                  \"classes\" or \"number\""

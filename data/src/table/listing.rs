@@ -96,7 +96,8 @@ pub(super) fn clients(folder: &Path) -> Result<Vec<(String, PathBuf)>, DataError
     if !here.is_empty() {
         return Ok(here.into_iter().map(|path| (stem(&path), path)).collect());
     }
-    let (names, mut all) = (folder::folders(folder)?, Vec::new());
+    let names = folder::folders(folder)?;
+    let mut all = Vec::new();
     refuse_divided(folder, &names.iter().map(|name| folder.join(name)).collect::<Vec<_>>())?;
     for name in names {
         let own = files(&folder.join(&name))?;

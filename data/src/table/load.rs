@@ -139,7 +139,8 @@ impl<'a> Tables<'a> {
 
     /// Describes the tables, with remarks for their owner.
     pub(crate) fn describe(&self) -> Result<Described, DataError> {
-        let (mut notes, mut told) = (Vec::new(), Vec::new());
+        let mut notes = Vec::new();
+        let mut told = Vec::new();
         for table in &self.all {
             let judged = table.sheet.judge(&self.source.keys).map_err(DataError::table(&table.path))?;
             if !judged.left_out.is_empty() {
@@ -213,7 +214,8 @@ impl<'a> Tables<'a> {
             let said = "has no row with a known label (every tenth row is held out)";
             return Err(DataError::table(&self.source.path)(Refusal::new("label", said).at(said)));
         }
-        let (line, dimension) = (told.line(table), table.dimension());
+        let line = told.line(table);
+        let dimension = table.dimension();
         Ok(all.map(|all| {
             let dataset = Dataset::new(DatasetParts {
                 info: DataInfo::of(schema),
@@ -240,7 +242,8 @@ fn add<const N: usize>(
     let Table { mut sheet, name, .. } = part;
     let fitted = fit(&sheet, schema, keys, true)?;
     let column = keys.key.as_deref().map(|key| sheet.require("key", key)).transpose()?;
-    let (mut chosen, mut classes) = ([const { Vec::new() }; N], vec![0; schema.classes().len()]);
+    let mut chosen = [const { Vec::new() }; N];
+    let mut classes = vec![0; schema.classes().len()];
     let mut labelled = 0;
     for (row, label) in (0_u32..).zip(fitted.labels(&sheet)) {
         let Some(label) = label else { continue };
@@ -294,7 +297,10 @@ struct Fitted {
 
 impl Fitted {
     fn new(rows: Rows) -> Self {
-        let (values, labels, clients, names) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let values = Vec::new();
+        let labels = Vec::new();
+        let clients = Vec::new();
+        let names = Vec::new();
         Self { rows, values, labels, clients, names, index: BTreeMap::new() }
     }
 

@@ -214,7 +214,8 @@ impl Cells {
     /// # Panics
     /// If there is no such row.
     pub(super) fn at(&self, row: usize) -> f64 {
-        let (mut cell, end) = (Vec::with_capacity(1), row + 1);
+        let mut cell = Vec::with_capacity(1);
+        let end = row + 1;
         self.append_to(&mut cell, row..end);
         cell[0]
     }

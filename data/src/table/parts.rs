@@ -60,7 +60,8 @@ impl<'a> TextParts<'a> {
     }
 
     fn next_part(&mut self) -> Result<TextPart, Refusal> {
-        let (line, is_first) = (self.line, self.line == 1);
+        let line = self.line;
+        let is_first = self.line == 1;
         let mut aim = REST + if is_first { FIRST } else { PART };
         let mut bytes = Vec::with_capacity(if is_first { PART } else { aim });
         bytes.append(&mut self.rest);
@@ -92,7 +93,9 @@ impl<'a> TextParts<'a> {
         let line_end = |from: usize, to: usize| Some(from + memchr::memrchr(b'\n', &bytes[from..to])? + 1);
         let Some(separator) = self.separator else { return line_end(0, bytes.len()).unwrap_or(0) };
         // `closed` is behind the last quoted cell.
-        let (mut end, mut closed, mut is_open) = (0, 0, false);
+        let mut end = 0;
+        let mut closed = 0;
+        let mut is_open = false;
         for at in memchr::memchr_iter(b'"', bytes) {
             if is_open {
                 (closed, is_open) = (at + 1, false);

@@ -20,7 +20,9 @@ struct Sheet {
 
 /// Number of cells that a reader makes of `content.xml`.
 pub(super) fn cells(mut content: impl BufRead) -> Result<u64> {
-    let (mut all, mut sheet, mut piece) = (0_u64, Sheet::default(), Vec::new());
+    let mut all = 0_u64;
+    let mut sheet = Sheet::default();
+    let mut piece = Vec::new();
     loop {
         piece.clear();
         let is_end = content.read_until(b'>', &mut piece)? == 0;

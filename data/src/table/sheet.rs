@@ -125,7 +125,8 @@ impl Sheet {
                 decide(&rows.evidence, &layout)?;
             }
         }
-        let (text, decimal) = (String::new(), decimal as char);
+        let text = String::new();
+        let decimal = decimal as char;
         let mut sheet = Self { text, layout, rows, decimal, is_book, marked: false, notes: Vec::new() };
         sheet.drop_total();
         if sheet.is_empty() {
@@ -232,8 +233,10 @@ fn decide(evidence: &Evidence, layout: &Layout) -> Result<u8, Refusal> {
         let said = format!("{} can be {digits} or a fraction: set `decimal`", shown(clue));
         Refusal::new("decimal", said).at(format!("{}: the decimal mark is not clear", place(clue)))
     };
-    let (comma, point) = (evidence.of(Mark::Comma), evidence.of(Mark::Point));
-    let (maybe_comma, maybe_point) = (evidence.of(Mark::EitherComma), evidence.of(Mark::EitherPoint));
+    let comma = evidence.of(Mark::Comma);
+    let point = evidence.of(Mark::Point);
+    let maybe_comma = evidence.of(Mark::EitherComma);
+    let maybe_point = evidence.of(Mark::EitherPoint);
     match (comma, point, maybe_comma, maybe_point) {
         (Some(a), Some(b), ..) => {
             let said = format!("decimal comma in {}, decimal point in {}", shown(a), shown(b));

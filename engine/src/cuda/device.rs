@@ -84,7 +84,8 @@ impl Device {
     /// The compiler's log, or what the driver says.
     pub fn module(&self, source: &nvrtc::Source) -> Result<Arc<CudaModule>, DeviceError> {
         let (major, minor) = self.capability;
-        let (of, by) = (format!("sm_{major}{minor}"), format!("{:?}", self.compiler.version()));
+        let of = format!("sm_{major}{minor}");
+        let by = format!("{:?}", self.compiler.version());
         let parts = [[source.text, of.as_str(), by.as_str()].as_slice(), &nvrtc::OPTIONS].concat();
         let key = cache::key(source.name, &parts);
         let mut modules = self.modules.lock().unwrap_or_else(PoisonError::into_inner);

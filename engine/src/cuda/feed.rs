@@ -139,10 +139,13 @@ impl Feed {
     /// Asks for the batch at the present state.
     pub(super) fn gather(&self, of: &Resident, records: &Array, state: &Array) -> Result<(), EngineError> {
         let Self { inputs, labels, size, .. } = self;
-        let (lane, n) = (inputs.lane(), inputs.len());
+        let lane = inputs.lane();
+        let n = inputs.len();
         match of {
             Resident::Pixels { bytes, tables, sides: [channels, height, width] } => {
-                let (c, h, w) = (*channels, *height, *width);
+                let c = *channels;
+                let h = *height;
+                let w = *width;
                 let places = args![bytes, records, tables, inputs, labels, state, n, c, *size, h, w];
                 lane.each("gather_pixels", n, places)
             }
@@ -176,7 +179,8 @@ impl Feed {
 
     /// The inputs as rows of `width`.
     pub(crate) fn rows(&self, size: usize, width: usize) -> Result<Tensor, EngineError> {
-        let (x, shape) = (&self.inputs, [size, width]);
+        let x = &self.inputs;
+        let shape = [size, width];
         if self.channels == 1 {
             return Ok(Tensor::device(x.clone(), &shape));
         }

@@ -145,7 +145,8 @@ impl Lane {
                 .result()
                 .map_err(blas_error)?;
         }
-        let (functions, staging) = (Mutex::default(), Mutex::new(Staging::new(context)));
+        let functions = Mutex::default();
+        let staging = Mutex::new(Staging::new(context));
         let own = Self { stream, module, functions, handle, pool, staging, precision, _workspace: workspace };
         Ok(Arc::new(own))
     }

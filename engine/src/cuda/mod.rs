@@ -94,8 +94,11 @@ fn gpus_of(library: &str) -> Result<Vec<Gpu>, DeviceError> {
         let ask =
             driver.get::<unsafe extern "C" fn(*mut c_int, c_int, c_int) -> c_int>(b"cuDeviceGetAttribute");
         let total = driver.get::<unsafe extern "C" fn(*mut usize, c_int) -> c_int>(b"cuDeviceTotalMem_v2");
-        let (count, get, name) = (count.map_err(missing)?, get.map_err(missing)?, name.map_err(missing)?);
-        let (ask, total) = (ask.map_err(missing)?, total.map_err(missing)?);
+        let count = count.map_err(missing)?;
+        let get = get.map_err(missing)?;
+        let name = name.map_err(missing)?;
+        let ask = ask.map_err(missing)?;
+        let total = total.map_err(missing)?;
 
         call("cuInit", init(0))?;
         let mut devices = 0;

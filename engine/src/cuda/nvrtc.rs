@@ -57,7 +57,8 @@ impl Compiler {
     /// Why it cannot be used, and what to install.
     pub fn open() -> Result<Self, DeviceError> {
         let (library, path) = NVRTC.open()?;
-        let (mut major, mut minor) = (0, 0);
+        let mut major = 0;
+        let mut minor = 0;
         // SAFETY: the signature of nvrtc.h; both pointers are to live integers.
         let code = unsafe {
             let version: libloading::Symbol<'_, unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int> =
@@ -120,7 +121,8 @@ impl Compiler {
             *const *const c_char,
             *const *const c_char,
         ) -> c_int;
-        let (body, name) = (text(source.text)?, text(source.name)?);
+        let body = text(source.text)?;
+        let name = text(source.name)?;
         let mut program: Program = null_mut();
         // SAFETY: as in nvrtc.h; the strings live as long as the program, which may refer to them; no headers
         // are given.

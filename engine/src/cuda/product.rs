@@ -86,11 +86,17 @@ impl Lane {
         use blas_sys::cublasComputeType_t::{CUBLAS_COMPUTE_32F, CUBLAS_COMPUTE_32F_FAST_TF32};
         let wide = a.array.size() == 4 && self.precision() != Precision::F32;
         let compute = if wide { CUBLAS_COMPUTE_32F_FAST_TF32 } else { CUBLAS_COMPUTE_32F };
-        let (one, plus) = (1.0f32, if add { 1.0f32 } else { 0.0 });
+        let one = 1.0f32;
+        let plus = if add { 1.0f32 } else { 0.0 };
         self.stream.context().bind_to_thread().map_err(DeviceError::from)?;
-        let (a_kind, b_kind, c_kind) = (a.kind(), b.kind(), c.kind());
-        let (a_at, b_at, c_at) = (a.pointer() as *const _, b.pointer() as *const _, c.pointer() as *mut _);
-        let (one, plus) = ((&raw const one).cast(), (&raw const plus).cast());
+        let a_kind = a.kind();
+        let b_kind = b.kind();
+        let c_kind = c.kind();
+        let a_at = a.pointer() as *const _;
+        let b_at = b.pointer() as *const _;
+        let c_at = c.pointer() as *mut _;
+        let one = (&raw const one).cast();
+        let plus = (&raw const plus).cast();
         let [m, n, k, a_stride, b_stride, c_stride] =
             [m, n, k, a.stride, b.stride, c.stride].map(|size| size as i32);
         let algorithm = blas_sys::cublasGemmAlgo_t::CUBLAS_GEMM_DEFAULT;
@@ -99,7 +105,8 @@ impl Lane {
         // SAFETY: sizes, strides and distances are within the arrays: each caller, as above; alpha and beta
         // are read before the call returns.
         let status = unsafe {
-            let (a_op, b_op) = (a.operation(), b.operation());
+            let a_op = a.operation();
+            let b_op = b.operation();
             if batch.count == 1 {
                 blas_sys::cublasGemmEx(
                     handle, b_op, a_op, n, m, k, one, b_at, b_kind, b_stride, a_at, a_kind, a_stride, plus,

@@ -99,7 +99,8 @@ impl Session {
 
     /// After a change of the weights.
     pub(super) fn round_weights(&self) -> Result<(), EngineError> {
-        let (w, n) = (&self.weights, self.weights.len());
+        let w = &self.weights;
+        let n = self.weights.len();
         match &self.narrow {
             Some(narrow) => self.lane.each("narrow_all", n, args![w, narrow, n]),
             None => Ok(()),
@@ -162,7 +163,8 @@ impl Session {
         task: Task,
     ) -> Result<(), EngineError> {
         let examples: usize = sizes.iter().sum();
-        let (steps, room) = (self.tallies.hits.len(), self.records.bytes() / 20);
+        let steps = self.tallies.hits.len();
+        let room = self.records.bytes() / 20;
         if sizes.len() > steps || examples > room {
             // Graphs know the old places.
             self.graphs.clear();
@@ -215,7 +217,8 @@ impl Session {
                 return Ok(None);
             }
         }
-        let (mut losses, mut hits) = (vec![0.0; sizes.len()], vec![0; sizes.len()]);
+        let mut losses = vec![0.0; sizes.len()];
+        let mut hits = vec![0; sizes.len()];
         self.lane.download::<f64>(&mut losses, &self.tallies.losses)?;
         self.lane.download::<u32>(&mut hits, &self.tallies.hits)?;
         Ok(Some(losses.into_iter().zip(hits).collect()))
@@ -233,7 +236,8 @@ impl Session {
         let count = records.len();
         let rows = records_memory(&self.lane, count)?;
         self.lane.upload(&rows, records.values())?;
-        let (mut all, mut feeds) = (Vec::new(), BTreeMap::new());
+        let mut all = Vec::new();
+        let mut feeds = BTreeMap::new();
         for size in (0..count).step_by(size.max(1)).map(|first| size.min(count - first)) {
             let feed = match feeds.entry(size) {
                 Entry::Occupied(known) => known.into_mut(),
@@ -275,7 +279,8 @@ impl Session {
 
     /// Loss and hits of the first step since the state was cleared.
     pub(super) fn first_tally(&self) -> Result<(f64, u32), EngineError> {
-        let (mut loss, mut hits) = ([0.0f64], [0u32]);
+        let mut loss = [0.0f64];
+        let mut hits = [0u32];
         self.lane.download(&mut loss, &self.tallies.losses)?;
         self.lane.download(&mut hits, &self.tallies.hits)?;
         Ok((loss[0], hits[0]))
@@ -308,7 +313,8 @@ impl Drop for Session {
 }
 
 fn tallies(lane: &Arc<Lane>, steps: usize) -> Result<Tallies, EngineError> {
-    let (losses, hits) = (lane.fresh::<f64>(steps)?, lane.fresh::<u32>(steps)?);
+    let losses = lane.fresh::<f64>(steps)?;
+    let hits = lane.fresh::<u32>(steps)?;
     Ok(Tallies { losses, hits, state: lane.fresh::<u32>(2)? })
 }
 

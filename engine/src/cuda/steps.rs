@@ -130,7 +130,8 @@ fn numbers(plan: &LocalPlan, size: &StepSize) -> [f32; NUMBERS] {
     let threshold = if let Update::Sparse { threshold } = plan.update { threshold } else { 0.0 };
     let epsilon = if let Update::Adam { epsilon, .. } = plan.update { epsilon } else { 0.0 };
     let StepSize { lr, weight_decay, clip, .. } = *size;
-    let (prox, scale) = (plan.prox, plan.grad_scale);
+    let prox = plan.prox;
+    let scale = plan.grad_scale;
     let clip = clip.unwrap_or(0.0);
     let given = [
         lr,
@@ -253,12 +254,14 @@ impl Session {
 
     /// Changes the weights after the descent of a step.
     fn change(&self, shape: Shape) -> Result<(), EngineError> {
-        let (w, n) = (&self.weights, self.weights.len());
+        let w = &self.weights;
+        let n = self.weights.len();
         if shape.update == UpdateShape::Sparse {
             self.lane.each("shrink", n, args![w, &self.numbers, n])?;
         }
         if shape.frozen {
-            let (start, frozen) = (self.known("start")?, self.known("frozen")?);
+            let start = self.known("start")?;
+            let frozen = self.known("frozen")?;
             self.lane.each("restore", n, args![w, start, frozen, n])?;
         }
         Ok(())
@@ -266,8 +269,11 @@ impl Session {
 
     /// Descends: from the gradient to the weights.
     pub(super) fn descend(&self, shape: Shape) -> Result<(), EngineError> {
-        let (w, grad, n) = (&self.weights, &self.gradient, self.weights.len());
-        let (start, numbers) = (self.known("start")?, &self.numbers);
+        let w = &self.weights;
+        let grad = &self.gradient;
+        let n = self.weights.len();
+        let start = self.known("start")?;
+        let numbers = &self.numbers;
         let shift = if shape.shifted { Some(self.known("shift")?) } else { None };
         if shape.scaled || shape.compat {
             self.lane.each("correct", n, args![grad, shift, start, numbers, shape.compat, n])?;
@@ -277,7 +283,8 @@ impl Session {
         }
         if shape.update == UpdateShape::Amsgrad {
             let [first, second] = [self.known("first")?, self.known("second")?];
-            let (largest, global) = (self.known("largest")?, self.known("global")?);
+            let largest = self.known("largest")?;
+            let global = self.known("global")?;
             let state = args![w, grad, start, shift, first, second, largest, global];
             let rest = args![numbers, shape.clipped, n];
             return self.lane.each("amsgrad", n, &[state.as_slice(), rest.as_slice()].concat());
@@ -298,7 +305,9 @@ impl Session {
 
     /// The gradient of a step, where the plan wants it taken.
     fn slope(&self, model: &Model, feed: &Feed, shape: Shape) -> Result<(), EngineError> {
-        let (w, grad, n) = (&self.weights, &self.gradient, self.weights.len());
+        let w = &self.weights;
+        let grad = &self.gradient;
+        let n = self.weights.len();
         if shape.probe == ProbeShape::Here {
             return self.free(model, w, feed, shape, true);
         }
@@ -314,7 +323,8 @@ impl Session {
                 self.place(probe, grad, RHO)?;
             }
             ProbeShape::Dynamic => {
-                let (dual, anchor) = (self.known("dual")?, self.known("anchor")?);
+                let dual = self.known("dual")?;
+                let anchor = self.known("anchor")?;
                 self.lane.each("dual_direction", n, args![grad, dual, anchor, n])?;
                 self.factor(false)?;
                 self.place(probe, grad, REACH)?;
@@ -343,7 +353,8 @@ impl Session {
     ) -> Result<(), EngineError> {
         self.backward(model, at, feed, counted)?;
         if shape.frozen {
-            let (grad, n) = (&self.gradient, self.gradient.len());
+            let grad = &self.gradient;
+            let n = self.gradient.len();
             self.lane.each("mask", n, args![grad, self.known("frozen")?, n])?;
         }
         Ok(())
@@ -357,7 +368,8 @@ impl Session {
 
     /// Derives the clip's factor, or the reach of an ascent, from the gradient's norm.
     fn factor(&self, clip: bool) -> Result<(), EngineError> {
-        let (grad, n) = (&self.gradient, self.gradient.len());
+        let grad = &self.gradient;
+        let n = self.gradient.len();
         self.lane.grid("squares", SQUARE_BLOCKS, 1, args![grad, &self.partial, n])?;
         self.lane.grid("factor", 1, 1, args![&self.partial, &self.numbers, SQUARE_BLOCKS, clip])
     }

@@ -72,14 +72,16 @@ pub(super) fn build(
                 return Err(image.too_small("black-box", size));
             }
             let pixels = (0..channels * height * width).map(|input| {
-                let (y, x) = (input / width % height, input % width);
+                let y = input / width % height;
+                let x = input % width;
                 PromptEntry { part: 0, at: y * size / height * size + x * size / width, input }
             });
             places.extend(pixels);
             vec![layout.tensor("prompt.grid", &[1, 1, size, size], zeros)]
         }
     };
-    let (provider, shape) = (provider.to_owned(), [channels, height, width]);
+    let provider = provider.to_owned();
+    let shape = [channels, height, width];
     Ok(Box::new(BlackBox { provider, parts, places, shape, classes, answers: None }))
 }
 

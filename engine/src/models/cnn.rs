@@ -36,7 +36,8 @@ struct Cnn {
 
 pub(super) fn build(info: &DataInfo, layout: &mut Layout) -> Built {
     let image = Image::new("cnn", info)?;
-    let (height, width) = (image.height / 4, image.width / 4);
+    let height = image.height / 4;
+    let width = image.width / 4;
     if height == 0 || width == 0 {
         return Err(image.too_small("cnn", 4));
     }

@@ -44,7 +44,8 @@ struct LeNet {
 pub(super) fn build(info: &DataInfo, layout: &mut Layout) -> Built {
     let image = Image::new("lenet", info)?;
     let padding = if image.height.min(image.width) < UNPADDED { 2 } else { 0 };
-    let (first, second) = (Window { side: 5, stride: 1, padding }, Window { side: 5, stride: 1, padding: 0 });
+    let first = Window { side: 5, stride: 1, padding };
+    let second = Window { side: 5, stride: 1, padding: 0 };
     let side = |extent: usize| {
         let half = HALVE.places(first.places(extent)?)?;
         HALVE.places(second.places(half)?)

@@ -112,7 +112,8 @@ impl Operation for Frame {
     }
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        let (images, parts) = (inputs[0], &inputs[1..]);
+        let images = inputs[0];
+        let parts = &inputs[1..];
         let mut out = Buffer::copy(images.values());
         for image in out.chunks_exact_mut(self.size()) {
             self.visit(|part, at, place| image[place] += parts[part].values()[at]);

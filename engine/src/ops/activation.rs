@@ -79,7 +79,8 @@ impl Operation for Sum {
     }
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        let (a, b) = (inputs[0], inputs[1]);
+        let a = inputs[0];
+        let b = inputs[1];
         if !a.shape().ends_with(b.shape()) {
             bail!("sum: {:?} does not end in {:?}", a.shape(), b.shape());
         }
@@ -97,7 +98,8 @@ impl Operation for Sum {
     }
 
     fn backward(&self, inputs: &[Tensor], result: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
-        let (a, b) = (&inputs[0], &inputs[1]);
+        let a = &inputs[0];
+        let b = &inputs[1];
         let da = if self.relu {
             let mut da = gradient.into_buffer();
             rectify_gradient(&mut da, result.values());

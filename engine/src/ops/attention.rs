@@ -88,13 +88,18 @@ impl Operation for Attention {
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let s = Sizes::new(inputs[0], self.heads)?;
-        let (t, width, head, row) = (s.length, s.width, s.head, 3 * s.width);
+        let t = s.length;
+        let width = s.width;
+        let head = s.head;
+        let row = 3 * s.width;
         let mut y = Buffer::any(s.batch * t * width);
         let mut weights = Buffer::any(s.batch * self.heads * t * t);
         let sequences = inputs[0].values().chunks_exact(t * row).zip(y.chunks_exact_mut(t * width));
         for ((x, y), weights) in sequences.zip(weights.chunks_exact_mut(self.heads * t * t)) {
             for (h, p) in weights.chunks_exact_mut(t * t).enumerate() {
-                let (q, k, v) = (&x[h * head..], &x[width + h * head..], &x[2 * width + h * head..]);
+                let q = &x[h * head..];
+                let k = &x[width + h * head..];
+                let v = &x[2 * width + h * head..];
                 let scores = Target::replace(p, t);
                 product([t, t, head], scores, Matrix::rows(q, row), Matrix::columns(k, row));
                 math::vectorised(
@@ -112,15 +117,21 @@ impl Operation for Attention {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let x = &inputs[0];
         let s = Sizes::new(x, self.heads)?;
-        let (t, width, head, row) = (s.length, s.width, s.head, 3 * s.width);
-        let (xs, dy) = (x.values(), gradient.values());
+        let t = s.length;
+        let width = s.width;
+        let head = s.head;
+        let row = 3 * s.width;
+        let xs = x.values();
+        let dy = gradient.values();
         let mut dx = Buffer::any(xs.len());
         let mut scores = Buffer::any(t * t);
         let sequences = xs.chunks_exact(t * row).zip(dy.chunks_exact(t * width));
         let sequences = sequences.zip(self.weights.chunks_exact(self.heads * t * t));
         for (((x, dy), weights), dx) in sequences.zip(dx.chunks_exact_mut(t * row)) {
             for (h, p) in weights.chunks_exact(t * t).enumerate() {
-                let (q, k, v) = (h * head, width + h * head, 2 * width + h * head);
+                let q = h * head;
+                let k = width + h * head;
+                let v = 2 * width + h * head;
                 let dy = &dy[h * head..];
                 let target = Target::replace(&mut dx[v..], row);
                 product([t, head, t], target, Matrix::columns(p, t), Matrix::rows(dy, width));

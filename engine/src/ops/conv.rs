@@ -75,7 +75,8 @@ impl Windows {
         let row = (g.width + 2 * g.window.padding) * g.channels;
         let image = (g.height + 2 * g.window.padding) * row;
         let mut padded = Buffer::any(images.len() / g.image() * image);
-        let (border, line) = (g.window.padding * g.channels, g.width * g.channels);
+        let border = g.window.padding * g.channels;
+        let line = g.width * g.channels;
         for (from, to) in images.chunks_exact(g.image()).zip(padded.chunks_exact_mut(image)) {
             let edge = g.window.padding * row;
             to[..edge].fill(0.0);
@@ -113,7 +114,9 @@ fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl F
 
 /// Convolves as [`convolve`] does, with packed filters (see [`pack`]).
 fn slide(g: &Geometry, x: &[f32], filters: &Packed, y: &mut [f32], each: impl Fn(&mut [f32])) {
-    let (run, side, group) = (g.window.side * g.channels, g.window.side, g.group());
+    let run = g.window.side * g.channels;
+    let side = g.window.side;
+    let group = g.group();
     let lines = lines_at_once(g);
     let result = group * g.places() * g.filters;
     for (x, y) in x.chunks(group * g.image()).zip(y.chunks_mut(result)) {
@@ -139,7 +142,8 @@ fn lines_at_once(g: &Geometry) -> usize {
 
 /// Filters `[side, side, c, f]` for [`slide`].
 fn pack(g: &Geometry, weight: &[f32]) -> Packed {
-    let (side, lines) = (g.window.side, lines_at_once(g));
+    let side = g.window.side;
+    let lines = lines_at_once(g);
     let blocks = (0..side).step_by(lines).map(|line| (side - line).min(lines) * side * g.channels);
     Packed::by_blocks(Matrix::rows(weight, g.filters), g.filters, blocks.collect())
 }
@@ -149,7 +153,9 @@ fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
     if winograd::pays(g) {
         return winograd::weight_gradient(g, x, dy, dw);
     }
-    let (run, filters, group) = (g.window.side * g.channels, g.filters, g.group());
+    let run = g.window.side * g.channels;
+    let filters = g.filters;
+    let group = g.group();
     let gradient = group * g.places() * filters;
     for (x, dy) in x.chunks(group * g.image()).zip(dy.chunks(gradient)) {
         let windows = Windows::new(g, x);
@@ -173,7 +179,8 @@ fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
 /// The gradient of the images.
 fn input_gradient(g: &Geometry, weight: &[f32], dy: &[f32]) -> Buffer {
     let Window { side, stride, padding } = g.window;
-    let (c, f) = (g.channels, g.filters);
+    let c = g.channels;
+    let f = g.filters;
     if stride == 1 && padding < side {
         let mut turned = Buffer::any(weight.len());
         let taps = turned.chunks_exact_mut(c * f).rev();
@@ -194,12 +201,14 @@ fn input_gradient(g: &Geometry, weight: &[f32], dy: &[f32]) -> Buffer {
         convolve(&back, dy, &turned, &mut dx, |_| {});
         return dx;
     }
-    let (patch, group) = (g.patch(), g.group());
+    let patch = g.patch();
+    let group = g.group();
     let mut dx = Buffer::zeros(g.batch * g.image());
     let mut patches = Buffer::any(group * g.places() * patch);
     for (dy, images) in dy.chunks(group * g.places() * f).zip(dx.chunks_mut(group * g.image())) {
         let rows = dy.len() / f;
-        let (left, right) = (Matrix::rows(dy, f), Matrix::columns(weight, f));
+        let left = Matrix::rows(dy, f);
+        let right = Matrix::columns(weight, f);
         product([rows, patch, f], Target::replace(&mut patches, patch), left, right);
         let step = g.places() * patch;
         for (image, patches) in images.chunks_exact_mut(g.image()).zip(patches.chunks_exact(step)) {
@@ -218,10 +227,12 @@ impl Operation for Conv {
     }
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        let (x, weight) = (inputs[0], inputs[1]);
+        let x = inputs[0];
+        let weight = inputs[1];
         let g = Geometry::new(self.window, x, weight)?;
         let mut y = Buffer::any(g.batch * g.places() * g.filters);
-        let (bias, relu) = (inputs.get(2).map(|bias| bias.values()), self.relu);
+        let bias = inputs.get(2).map(|bias| bias.values());
+        let relu = self.relu;
         convolve(&g, x.values(), weight.values(), &mut y, |y| {
             math::vectorised(
                 #[inline(always)]
@@ -232,7 +243,8 @@ impl Operation for Conv {
     }
 
     fn backward(&self, inputs: &[Tensor], result: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
-        let (x, weight) = (&inputs[0], &inputs[1]);
+        let x = &inputs[0];
+        let weight = &inputs[1];
         let g = Geometry::new(self.window, x, weight)?;
         let mut dy = gradient.into_buffer();
         if self.relu {
@@ -249,7 +261,8 @@ impl Operation for Conv {
         gradient: &Tensor,
         examples: usize,
     ) -> Result<Option<Split>> {
-        let (x, weight) = (&inputs[0], &inputs[1]);
+        let x = &inputs[0];
+        let weight = &inputs[1];
         let g = Geometry::new(self.window, x, weight)?;
         if g.batch != examples {
             return Ok(None);

@@ -27,7 +27,8 @@ impl Operation for Linear {
     }
 
     fn forward(&mut self, operands: &[&Tensor]) -> Result<Tensor> {
-        let (x, weight) = (operands[0], operands[1]);
+        let x = operands[0];
+        let weight = operands[1];
         let [outputs, inputs] = weight.dims()?;
         let mut shape = x.shape().to_vec();
         match shape.last_mut() {
@@ -37,7 +38,8 @@ impl Operation for Linear {
         let rows = x.len() / inputs;
         let mut y = Buffer::any(rows * outputs);
         let size = [rows, outputs, inputs];
-        let (left, right) = (Matrix::rows(x.values(), inputs), Matrix::columns(weight.values(), inputs));
+        let left = Matrix::rows(x.values(), inputs);
+        let right = Matrix::columns(weight.values(), inputs);
         if let Some(bias) = operands.get(2) {
             product(size, Target::biased(&mut y, outputs, bias.values()), left, right);
         } else {
@@ -63,7 +65,8 @@ impl Operation for Linear {
             rectify_gradient(&mut dy, result.values());
         }
         let dx = input_gradient(operands, &dy);
-        let (x, weight) = (&operands[0], &operands[1]);
+        let x = &operands[0];
+        let weight = &operands[1];
         let size = weight.dims()?;
         if !(weight.is_leaf() && Late::pays(size, x.len() / size[1])) {
             let parameters = parameter_gradients(operands, &dy).into_iter().map(Some);
@@ -82,7 +85,8 @@ impl Operation for Linear {
         gradient: &Tensor,
         examples: usize,
     ) -> Result<Option<Split>> {
-        let (x, weight) = (operands[0].values(), &operands[1]);
+        let x = operands[0].values();
+        let weight = &operands[1];
         let [outputs, inputs] = weight.dims()?;
         if x.len() != examples * inputs {
             // Several rows for an example: its terms may cancel, and one pass for each is right.
@@ -108,7 +112,8 @@ impl Operation for Linear {
 }
 
 fn input_gradient(operands: &[Tensor], dy: &[f32]) -> Option<Tensor> {
-    let (x, weight) = (&operands[0], &operands[1]);
+    let x = &operands[0];
+    let weight = &operands[1];
     x.tracked().then(|| {
         let [outputs, inputs] = [weight.shape()[0], weight.shape()[1]];
         let mut dx = Buffer::any(x.len());
@@ -124,7 +129,8 @@ fn input_gradient(operands: &[Tensor], dy: &[f32]) -> Option<Tensor> {
 
 /// Gradients of weight and, where there is one, bias.
 fn parameter_gradients(operands: &[Tensor], dy: &[f32]) -> Vec<Tensor> {
-    let (x, weight) = (&operands[0], &operands[1]);
+    let x = &operands[0];
+    let weight = &operands[1];
     let [outputs, inputs] = [weight.shape()[0], weight.shape()[1]];
     let mut dw = Buffer::any(outputs * inputs);
     product(

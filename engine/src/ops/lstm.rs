@@ -43,7 +43,8 @@ fn sizes(projected: &Tensor, weight: &Tensor) -> Result<[usize; 3]> {
 #[inline(always)]
 fn quarters(row: &[f32]) -> [&[f32]; 4] {
     let (low, high) = row.split_at(row.len() / 2);
-    let ((i, f), (g, o)) = (low.split_at(low.len() / 2), high.split_at(high.len() / 2));
+    let (i, f) = low.split_at(low.len() / 2);
+    let (g, o) = high.split_at(high.len() / 2);
     [i, f, g, o]
 }
 
@@ -60,8 +61,12 @@ fn quarters_mut(row: &mut [f32]) -> [&mut [f32]; 4] {
 fn activate(gates: &mut [f32], before: &[f32], cell: &mut [f32], hidden: &mut [f32]) {
     let [i, f, g, o] = quarters_mut(gates);
     let n = cell.len();
-    let (i, f, g, o, before, hidden) =
-        (&mut i[..n], &mut f[..n], &mut g[..n], &mut o[..n], &before[..n], &mut hidden[..n]);
+    let i = &mut i[..n];
+    let f = &mut f[..n];
+    let g = &mut g[..n];
+    let o = &mut o[..n];
+    let before = &before[..n];
+    let hidden = &mut hidden[..n];
     for e in 0..n {
         i[e] = sigmoid(i[e]);
         f[e] = sigmoid(f[e]);
@@ -91,10 +96,18 @@ impl Step<'_> {
         let [i, f, g, o] = quarters(self.gates);
         let [di, df, dg, dout] = quarters_mut(gradient);
         let n = carried.len();
-        let (i, f, g, o, before, cell) =
-            (&i[..n], &f[..n], &g[..n], &o[..n], &self.before[..n], &self.cell[..n]);
-        let (above, next) = (&self.above[..n], &self.next[..n]);
-        let (di, df, dg, dout) = (&mut di[..n], &mut df[..n], &mut dg[..n], &mut dout[..n]);
+        let i = &i[..n];
+        let f = &f[..n];
+        let g = &g[..n];
+        let o = &o[..n];
+        let before = &self.before[..n];
+        let cell = &self.cell[..n];
+        let above = &self.above[..n];
+        let next = &self.next[..n];
+        let di = &mut di[..n];
+        let df = &mut df[..n];
+        let dg = &mut dg[..n];
+        let dout = &mut dout[..n];
         for e in 0..n {
             let squashed = tanh(cell[e]);
             let dh = above[e] + next[e];
@@ -111,7 +124,8 @@ impl Step<'_> {
 /// Gives what the backward pass needs, and the hidden states.
 fn forward(projected: &[f32], weight: &[f32], bias: &[f32], sizes: [usize; 3]) -> (Recurrence, Buffer) {
     let [b, t, h] = sizes;
-    let (wide, narrow) = (4 * h + LINE, h + LINE);
+    let wide = 4 * h + LINE;
+    let narrow = h + LINE;
     let mut memory = Recurrence { gates: Buffer::any(t * b * wide), cells: Buffer::any(t * b * h) };
     let mut hidden = Buffer::any(b * t * h);
     let mut last = Buffer::any(b * narrow);
@@ -169,7 +183,8 @@ fn backward(memory: &Recurrence, weight: &[f32], above: &[f32], sizes: [usize; 3
             #[inline(always)]
             || {
                 for j in 0..b {
-                    let (kept, given) = (step * b + j, j * t + step);
+                    let kept = step * b + j;
+                    let given = j * t + step;
                     let parts = Step {
                         gates: &memory.gates[kept * wide..][..4 * h],
                         before: if step > 0 { &memory.cells[(kept - b) * h..] } else { &zero },
@@ -216,7 +231,8 @@ impl Operation for Recurrence {
             to[h..].copy_from_slice(&from[..(t - 1) * h]);
         }
         let mut dw = Buffer::any(weight.len());
-        let (left, right) = (Matrix::columns(&gradient, 4 * h), Matrix::rows(&before, h));
+        let left = Matrix::columns(&gradient, 4 * h);
+        let right = Matrix::rows(&before, h);
         product([4 * h, h, b * t], Target::replace(&mut dw, h), left, right);
         let db = column_sums(&gradient, 4 * h);
         Ok(vec![

@@ -69,7 +69,8 @@ impl GroupNorm {
         let Image { x, dy, weight } = image;
         let c = weight.len();
         let (mean, inverse) = self.statistics(x, c);
-        let (mut plain, mut scaled) = (vec![0.0f32; c], vec![0.0f32; c]);
+        let mut plain = vec![0.0f32; c];
+        let mut scaled = vec![0.0f32; c];
         for (x, dy) in x.chunks_exact(c).zip(dy.chunks_exact(c)) {
             let sums = plain.iter_mut().zip(&mut scaled);
             for ((((p, s), &x), &g), &m) in sums.zip(x).zip(dy).zip(&mean) {
@@ -117,7 +118,8 @@ impl Operation for GroupNorm {
         if !c.is_multiple_of(self.groups) {
             bail!("{c} channels do not divide into {} groups", self.groups);
         }
-        let (weight, bias) = (weight.values(), bias.values());
+        let weight = weight.values();
+        let bias = bias.values();
         let mut y = Buffer::any(x.len());
         let image = height * width * c;
         let images = x.values().chunks_exact(image).zip(y.chunks_exact_mut(image));
@@ -150,7 +152,8 @@ impl Operation for GroupNorm {
             rectify_gradient(&mut dy, result.values());
         }
         let mut dx = Buffer::any(x.len());
-        let (mut dw, mut db) = (vec![0.0; c], vec![0.0; c]);
+        let mut dw = vec![0.0; c];
+        let mut db = vec![0.0; c];
         let size = height * width * c;
         let images = x.values().chunks_exact(size).zip(dy.chunks_exact(size)).zip(dx.chunks_exact_mut(size));
         for ((x, dy), dx) in images {
@@ -186,7 +189,8 @@ impl Operation for LayerNorm {
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [x, weight, bias] = inputs else { bail!("layer norm: three operands") };
-        let (weight, bias) = (weight.values(), bias.values());
+        let weight = weight.values();
+        let bias = bias.values();
         let mut y = Buffer::any(x.len());
         let c = weight.len();
         let rows = x.values().chunks_exact(c).zip(y.chunks_exact_mut(c));
@@ -210,16 +214,24 @@ impl Operation for LayerNorm {
         let dy = gradient.values();
         let weights = weight.values();
         let mut dx = Buffer::any(x.len());
-        let (mut dw, mut db) = (vec![0.0f32; c], vec![0.0f32; c]);
-        let (mut hat, mut scaled) = (vec![0.0f32; c], vec![0.0f32; c]);
+        let mut dw = vec![0.0f32; c];
+        let mut db = vec![0.0f32; c];
+        let mut hat = vec![0.0f32; c];
+        let mut scaled = vec![0.0f32; c];
         let rows = x.values().chunks_exact(c).zip(dy.chunks_exact(c)).zip(dx.chunks_exact_mut(c));
         math::vectorised(
             #[inline(always)]
             || {
                 for ((x, dy), dx) in rows {
                     let (mean, inverse) = row_statistics(x);
-                    let (dw, db, hat, scaled) = (&mut dw[..c], &mut db[..c], &mut hat[..c], &mut scaled[..c]);
-                    let (x, dy, dx, weight) = (&x[..c], &dy[..c], &mut dx[..c], &weights[..c]);
+                    let dw = &mut dw[..c];
+                    let db = &mut db[..c];
+                    let hat = &mut hat[..c];
+                    let scaled = &mut scaled[..c];
+                    let x = &x[..c];
+                    let dy = &dy[..c];
+                    let dx = &mut dx[..c];
+                    let weight = &weights[..c];
                     for i in 0..c {
                         hat[i] = (x[i] - mean) * inverse;
                         dw[i] += dy[i] * hat[i];

@@ -97,12 +97,13 @@ impl Operation for MaxPool {
         let x = inputs[0];
         let dims = x.dims()?;
         let [batch, height, width, c] = dims;
-        let (rows, columns) =
-            (self.window.places(height).unwrap_or(0), self.window.places(width).unwrap_or(0));
+        let rows = self.window.places(height).unwrap_or(0);
+        let columns = self.window.places(width).unwrap_or(0);
         let x = x.values();
         let mut y = Buffer::any(batch * rows * columns * c);
         let mut chosen = vec![0; y.len()];
-        let (results, side) = (&mut y[..], self.window.side);
+        let results = &mut y[..];
+        let side = self.window.side;
         math::vectorised(
             #[inline(always)]
             || {
@@ -146,7 +147,8 @@ impl Operation for MaxPool {
         let offsets: Vec<usize> =
             (0..side * side).map(|place| (place / side * width + place % side) * c).collect();
         let mut dx = Buffer::zeros(x.len());
-        let (sums, gradient) = (&mut dx[..], gradient.values());
+        let sums = &mut dx[..];
+        let gradient = gradient.values();
         slide(self.window, dims, |Patch { result, corner, .. }| {
             let sources = gradient[result..result + c].iter().zip(&self.chosen[result..]);
             for (channel, (g, &place)) in sources.enumerate() {

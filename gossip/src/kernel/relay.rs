@@ -30,7 +30,8 @@ pub struct RelayError {
 impl<T: Scalar> RelaySum<T> {
     /// A tree, given by its neighbours, with nothing under way, for models of `length` parameters.
     pub fn new(tree: Vec<Vec<usize>>, length: usize) -> Result<Self, RelayError> {
-        let (nodes, edges) = (tree.len(), tree.iter().map(Vec::len).sum());
+        let nodes = tree.len();
+        let edges = tree.iter().map(Vec::len).sum();
         let components = components(&tree).len();
         let mutual = tree.iter().enumerate().all(|(a, to)| to.iter().all(|b| tree[*b].contains(&a)));
         if components != 1 || edges + 2 != 2 * nodes || !mutual {

@@ -87,7 +87,8 @@ impl<T: Scalar> Exchange<'_, T> {
         offer: &Transfer<T>,
         theirs: &Payload<T>,
     ) -> Result<(), String> {
-        let (peer, method) = (link.peer.id, mixer.config.method);
+        let peer = link.peer.id;
+        let method = mixer.config.method;
         let sound = theirs.len() == offer.payload.len() && T::all_finite(theirs) && counted(method, theirs);
         let ends = Ends { mine: &offer.payload, theirs };
         match offer.content {

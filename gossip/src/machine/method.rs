@@ -104,7 +104,8 @@ impl<T: Scalar> TrainRequest<T> {
     /// The training that is to be done; `None` without mass.
     pub(super) fn of(state: &State<T>, config: &Config) -> Option<Self> {
         let model = state.model(config.method)?;
-        let (mut shift, mut copy) = (None, None);
+        let mut shift = None;
+        let mut copy = None;
         match (&state.memory, config.method) {
             (Memory::Momentum { m, .. }, Method::Momentum { theta }) => {
                 shift = Some(Arc::new(m.iter().map(|m| T::of(theta) * *m).collect()));

@@ -136,7 +136,8 @@ pub(super) fn gather<T: Scalar>(state: &mut State<T>, method: Method, graph: &Gr
         }
         Method::Relay => {
             let d = state.x.len();
-            let (mut sum, mut count) = (vec![T::default(); d], 0.0);
+            let mut sum = vec![T::default(); d];
+            let mut count = 0.0;
             for (link, _) in near {
                 add(&mut sum, &link.got[..d]);
                 count += link.got[d].wide();

@@ -16,7 +16,8 @@ impl<T: Scalar> Machine<T> {
     /// Takes the result of a training, and sends the shares or offers of its round.
     pub(super) fn trained(&mut self, round: u64, done: Done<T>) {
         if self.state.phase != Phase::Training || round != self.state.round {
-            let (phase, now) = (self.state.phase, self.state.round);
+            let phase = self.state.phase;
+            let now = self.state.round;
             self.outbox.push(Action::Ignored(format!("trained round {round} in round {now}, {phase:?}")));
             return;
         }

@@ -177,7 +177,8 @@ impl<T: Scalar> State<T> {
 
     /// The model `z = x/w`; `None` without mass.
     pub(super) fn model(&self, method: Method) -> Option<Arc<Vec<T>>> {
-        let (w, x) = (self.w.value(), &self.x);
+        let w = self.w.value();
+        let x = &self.x;
         let d = self.layout(method).parameters();
         match self.w {
             Mass::ZERO => None,

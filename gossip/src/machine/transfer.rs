@@ -54,7 +54,8 @@ impl<T: Scalar> Transfers<'_, T> {
     pub(super) fn conclude(&mut self, from: Member, seq: u64, verdict: Verdict<T>) {
         let Some(link) = self.links.get_mut(&from.id) else { return };
         if let Some(transfer) = link.conclude(seq) {
-            let (content, round) = (transfer.content, transfer.round);
+            let content = transfer.content;
+            let round = transfer.round;
             match verdict {
                 Verdict::Applied => self.mixer.pool.recycle(transfer.payload.values),
                 Verdict::Refused(_) => self.mixer.take_back(link, &transfer),

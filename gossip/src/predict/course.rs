@@ -29,7 +29,8 @@ impl Course {
     fn new(nodes: usize) -> Self {
         let share = vec![1.0 / nodes.max(1) as f64; nodes];
         let identity = Dense::identity(nodes).minus_limit(&share);
-        let (drift, noise) = (Dense::zeros(nodes), Dense::zeros(nodes));
+        let drift = Dense::zeros(nodes);
+        let noise = Dense::zeros(nodes);
         Self { identity, drift, noise, rounds: 0, even: true }
     }
 
@@ -52,7 +53,8 @@ impl Course {
     /// Number of rounds over which changes add up, if they keep their direction: `(1 + λ)/(1 − λ)` where one
     /// λ rules.
     fn memory(&self) -> f64 {
-        let (sum, each) = (self.drift.norm().powi(2), self.noise.trace());
+        let sum = self.drift.norm().powi(2);
+        let each = self.noise.trace();
         if each > 1e-12 * sum { sum / each } else { 1.0 }
     }
 

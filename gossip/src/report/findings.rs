@@ -63,7 +63,8 @@ fn disconnected(report: &Report) -> Option<String> {
     }
     let some: Vec<String> = components.iter().take(8).map(|nodes| format!("{nodes:?}")).collect();
     let more = if components.len() > 8 { ", …" } else { "" };
-    let (count, some) = (components.len(), some.join(", "));
+    let count = components.len();
+    let some = some.join(", ");
     Some(format!("not strongly connected: {count} components {some}{more}; add the edges of a ring"))
 }
 
@@ -96,7 +97,8 @@ fn enough_repeats(report: &Report) -> String {
 }
 
 fn slow(report: &Report) -> Option<String> {
-    let (rounds, planned) = (report.rounds_to_1e2?, report.plan.rounds?);
+    let rounds = report.rounds_to_1e2?;
+    let planned = report.plan.rounds?;
     (rounds as f64 > planned as f64 / 10.0).then(|| {
         let repeats = enough_repeats(report);
         format!("disagreement takes {rounds} rounds to fall to 1 %, the run has {planned}; try {repeats}")

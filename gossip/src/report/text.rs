@@ -17,7 +17,9 @@ pub(super) fn write(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result 
     writeln!(f, "strongly connected: {connected}   aperiodic: {aperiodic}   doubly stochastic: {doubly}")?;
     let exact = facts.exact_after.map(|rounds| format!(" (exact every {rounds} rounds)")).unwrap_or_default();
     let sample = if facts.periodic { "" } else { " (of a sample)" };
-    let (lambda, gap, kappa) = (report.lambda_round, report.gap, maybe(report.kappa, 3));
+    let lambda = report.lambda_round;
+    let gap = report.gap;
+    let kappa = maybe(report.kappa, 3);
     writeln!(
         f,
         "lambda {lambda:.6}{exact}{sample}   gap {gap:.6}   kappa {kappa}   transient {:.3}",
@@ -30,7 +32,8 @@ pub(super) fn write(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result 
         delta.n_min_pi, delta.min_pi, delta.inf_w
     )?;
     let count = |rounds: Option<u64>| rounds.map_or_else(|| "never".to_owned(), |rounds| rounds.to_string());
-    let (hundredth, thousandth) = (count(report.rounds_to_1e2), count(report.rounds_to_1e3));
+    let hundredth = count(report.rounds_to_1e2);
+    let thousandth = count(report.rounds_to_1e3);
     let path = facts.diameter.map_or_else(|| "none".to_owned(), |hops| hops.to_string());
     let Bytes { per_parameter, fixed } = report.bytes;
     writeln!(f, "rounds to 1e-2: {hundredth}   to 1e-3: {thousandth}   longest path: {path}")?;
@@ -39,9 +42,11 @@ pub(super) fn write(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result 
         "bytes/node/round: {per_parameter:.2}d + {fixed:.0}   messages at most {}",
         facts.messages_max
     )?;
-    let (distance, step) = (maybe(report.consensus_distance, 6), maybe(report.safe_step, 4));
+    let distance = maybe(report.consensus_distance, 6);
+    let step = maybe(report.safe_step, 4);
     writeln!(f, "predicted consensus distance: {distance} (needs a pilot)   safe step: {step} (needs L)")?;
-    let (factor, doubling) = (maybe(report.topology_factor, 3), maybe(report.doubling, 2));
+    let factor = maybe(report.topology_factor, 3);
+    let doubling = maybe(report.doubling, 2);
     writeln!(f, "topology factor (1 + 6·sqrt(n)·kappa)/n: {factor}; with twice the nodes: x{doubling}")?;
     report.findings.iter().try_for_each(|finding| writeln!(f, "{finding}"))
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, Row, Compressed, parse, params_of, refuse},
+    rule::{Compressed, Local, Row, params_of, parse, refuse},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, NoKeys, Row, Average, parse, params_of},
+    rule::{Average, Local, NoKeys, Row, params_of, parse},
 };
 
 /// The registry's row.

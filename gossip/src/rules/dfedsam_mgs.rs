@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, Row, Average, parse, params_of, refuse},
+    rule::{Average, Local, Row, params_of, parse, refuse},
 };
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, Row, Average, parse, params_of},
+    rule::{Average, Local, Row, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 

@@ -7,8 +7,8 @@ use crate::{
     machine::Method,
     report::Mode,
     rule::{
-        Local, Matrix, NoKeys, Round, Row, Rule, RuleError, doubly_stochastic, gradients, params_of,
-        parse, plus,
+        Local, Matrix, NoKeys, Round, Row, Rule, RuleError, doubly_stochastic, gradients, params_of, parse,
+        plus,
     },
 };
 

@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, Row, Push, parse, params_of, refuse},
+    rule::{Local, Push, Row, params_of, parse, refuse},
 };
 use serde::{Deserialize, Serialize};
 

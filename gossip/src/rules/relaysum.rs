@@ -42,7 +42,8 @@ impl Rule for Relay {
             // The tree stays: what is under way belongs to its edges.
             none => none.insert(RelaySum::new(round.schedule.mixing(0).graph(), length)?),
         };
-        let train = |(node, x): (usize, &Vec<f64>)| round.task.train((node, round.number), x, &self.local, None);
+        let train =
+            |(node, x): (usize, &Vec<f64>)| round.task.train((node, round.number), x, &self.local, None);
         let ends: Matrix = self.x.iter().enumerate().map(train).collect();
         self.x = relay.mix(&ends);
         Ok(())

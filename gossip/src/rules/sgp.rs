@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, NoKeys, Row, Push, parse, params_of},
+    rule::{Local, NoKeys, Push, Row, params_of, parse},
 };
 
 /// The registry's row.

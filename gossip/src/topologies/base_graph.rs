@@ -246,8 +246,11 @@ fn base(n: usize, k: usize) -> Vec<Round> {
     if direct.len() < inner.len() + outer.len() {
         return direct;
     }
-    let shifted = |(a, b, weight): &(usize, usize, f64), chunk: usize| (a + chunk * rest, b + chunk * rest, *weight);
-    let chunks = |round: &Round| (0..smooth).flat_map(|chunk| round.iter().map(move |edge| shifted(edge, chunk))).collect();
+    let shifted =
+        |(a, b, weight): &(usize, usize, f64), chunk: usize| (a + chunk * rest, b + chunk * rest, *weight);
+    let chunks = |round: &Round| {
+        (0..smooth).flat_map(|chunk| round.iter().map(move |edge| shifted(edge, chunk))).collect()
+    };
     let mut rounds: Vec<Round> = inner.iter().map(chunks).collect();
     let classes: Vec<Vec<Round>> = (0..rest)
         .map(|class| hypercubes(&(0..smooth).map(|q| q * rest + class).collect::<Vec<_>>(), &outer))

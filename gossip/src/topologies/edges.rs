@@ -86,7 +86,9 @@ impl Edges {
             let weight = match (config.weights, weight) {
                 (Origin::Given, Some(weight)) if weight > 0.0 && weight <= 1.0 => weight,
                 (Origin::Given, Some(weight)) => {
-                    return Err(format!("edges: {from} → {to} has weight {weight}, expected above 0 and at most 1"));
+                    return Err(format!(
+                        "edges: {from} → {to} has weight {weight}, expected above 0 and at most 1"
+                    ));
                 }
                 (Origin::Given, None) => return Err(format!("edges: {from} → {to} has no weight")),
                 (_, _) => 1.0,
@@ -181,7 +183,8 @@ fn balanced(mut columns: Vec<Vec<Share>>, directed: bool) -> Result<Vec<Vec<Shar
     let column_sums = |by_row: &[f64]| -> Vec<f64> {
         columns.iter().map(|column| column.iter().map(|share| by_row[share.to]).sum()).collect()
     };
-    let (mut rows, mut cols) = (vec![1.0; nodes], vec![1.0; nodes]);
+    let mut rows = vec![1.0; nodes];
+    let mut cols = vec![1.0; nodes];
     for _ in 0..ITERATIONS {
         let sums = row_sums(&cols);
         let off = rows.iter().zip(&sums).map(|(row, sum)| (row * sum - 1.0_f64).abs()).fold(0.0, f64::max);
@@ -202,7 +205,9 @@ fn balanced(mut columns: Vec<Vec<Share>>, directed: bool) -> Result<Vec<Vec<Shar
             cols.clone_from(&rows);
         }
     }
-    Err(format!("weights = \"sinkhorn\": no balance after {ITERATIONS} iterations, expected a strongly connected graph"))
+    Err(format!(
+        "weights = \"sinkhorn\": no balance after {ITERATIONS} iterations, expected a strongly connected graph"
+    ))
 }
 
 #[cfg(test)]
@@ -216,7 +221,8 @@ mod tests {
     }
 
     fn mixing(value: &serde_json::Value, nodes: usize) -> Mixing {
-        Mixing::new(build(value).unwrap().as_ref(), Weights::Push, &View { nodes, round: 0, seed: 0 }).unwrap()
+        Mixing::new(build(value).unwrap().as_ref(), Weights::Push, &View { nodes, round: 0, seed: 0 })
+            .unwrap()
     }
 
     const UNEVEN: [[usize; 2]; 5] = [[0, 1], [0, 2], [1, 2], [2, 3], [3, 0]];

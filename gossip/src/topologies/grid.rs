@@ -41,7 +41,8 @@ impl Topology for Grid {
 
     fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
         let Some((rows, columns)) = lattice(self.0.rows, view.nodes) else { return Vec::new() };
-        let (row, column) = (node / columns.max(1), node % columns.max(1));
+        let row = node / columns.max(1);
+        let column = node % columns.max(1);
         let mut to = Vec::new();
         to.extend((row > 0).then(|| node - columns));
         to.extend((row + 1 < rows).then(|| node + columns));

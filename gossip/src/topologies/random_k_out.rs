@@ -89,7 +89,8 @@ impl Topology for RandomKOut {
     }
 
     fn check(&self, view: &View) -> Result<(), SizeError> {
-        let expected = || format!("ring = true or a higher degree: {DRAWS} draws gave no strongly connected graph");
+        let expected =
+            || format!("ring = true or a higher degree: {DRAWS} draws gave no strongly connected graph");
         let error = || SizeError { topology: NAME, nodes: view.nodes, expected: expected() };
         self.lucky(view).map(|_| ()).ok_or_else(error)
     }

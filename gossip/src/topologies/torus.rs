@@ -43,7 +43,8 @@ impl Topology for Torus {
 
     fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
         let Some((rows, columns)) = lattice(self.0.rows, view.nodes) else { return Vec::new() };
-        let (row, column) = (node / columns.max(1), node % columns.max(1));
+        let row = node / columns.max(1);
+        let column = node % columns.max(1);
         let at = |row: usize, column: usize| (row % rows) * columns + column % columns;
         let vertical = [at(row + 1, column), at(row + rows - 1, column)];
         let horizontal = [at(row, column + 1), at(row, column + columns - 1)];

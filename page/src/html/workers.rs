@@ -10,7 +10,8 @@ use maud::html;
 
 /// Part of the workers.
 pub fn workers(workers: &Workers) -> String {
-    let (census, part) = (workers.census, &workers.part);
+    let census = workers.census;
+    let part = &workers.part;
     let body = html! {
         nav { a href="/" { "runs" } a href="/workers.json" { "JSON" } }
         h1 { "Workers" }

@@ -155,7 +155,8 @@ async fn open<D: Door>(door: Arc<D>, io: impl Socket) -> Result<Visitor, Identit
 async fn visit(visitor: Visitor, router: Router, only_here: bool, patience: Duration) {
     let Visitor { io, refused } = visitor;
     let service = service_fn(|request: Request<Incoming>| {
-        let (router, refused) = (router.clone(), refused.clone());
+        let router = router.clone();
+        let refused = refused.clone();
         async move {
             let answer = match refused {
                 Some(why) => failure(StatusCode::FORBIDDEN, &why.to_string()),

@@ -80,7 +80,8 @@ pub fn noise(
         let ledger = ledger(NoiseMultiplier::new(ln_z.exp())?)?;
         Ok((ask.epsilon(&ledger, budget.delta()).clamp(1e-12, 1e12) / budget.epsilon()).ln())
     };
-    let (mut low, mut high) = (0.0, 0.0);
+    let mut low = 0.0;
+    let mut high = 0.0;
     let mut above = excess(0.0)?;
     let mut below = above;
     while below > 0.0 {
@@ -159,7 +160,8 @@ pub fn rounds(
         |n: u64| NonZeroU64::new(n).is_some_and(|n| cost(n).is_ok_and(|epsilon| epsilon <= budget.epsilon()));
     // Doublings up to 2^53, beyond which a count is not exact.
     let doublings = (1..53).take_while(|power| fits(1 << power)).count();
-    let (mut low, mut high) = (1_u64 << doublings, 2_u64 << doublings);
+    let mut low = 1_u64 << doublings;
+    let mut high = 2_u64 << doublings;
     while high - low > 1 {
         let middle = low + (high - low) / 2;
         if fits(middle) { low = middle } else { high = middle }

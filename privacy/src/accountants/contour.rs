@@ -61,7 +61,8 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> 
     first(|attempt| {
         let composition = composition(ledger, group, attempt.lost * delta)?;
         let rest = composition.rest(delta)?;
-        let (mut worst, mut guess) = (0.0_f64, 1.0);
+        let mut worst = 0.0_f64;
+        let mut guess = 1.0;
         for direction in composition.directions() {
             if worst > 0.0 && Saddle::rules_out(&composition, *direction, worst, rest, guess) {
                 continue;
@@ -133,7 +134,9 @@ impl Line {
     ) -> Result<Self, Refusal> {
         let scale = saddle.curvature().powf(-0.5);
         let mut line = Self { nodes: Vec::new(), weights: Vec::new() };
-        let (mut resolved, mut points, mut work) = (0.0, Vec::new(), 0);
+        let mut resolved = 0.0;
+        let mut points = Vec::new();
+        let mut work = 0;
         let mut peak = f64::NEG_INFINITY;
         for index in 0.. {
             let u = f64::from(index) * step;
@@ -173,7 +176,9 @@ impl Line {
     /// `δ(ε)`, and its difference to the sum over every other node with what may be rounded: off the saddle
     /// of ε large terms cancel.
     fn sum(&self, epsilon: f64) -> (f64, f64) {
-        let (mut all, mut even, mut size) = (0.0, 0.0, 0.0);
+        let mut all = 0.0;
+        let mut even = 0.0;
+        let mut size = 0.0;
         for (index, term) in self.terms(epsilon).enumerate() {
             all += term.re;
             size += term.re.abs();

@@ -55,7 +55,8 @@ impl Measure {
     /// # Errors
     /// If δ is 0.
     pub fn of(budget: Budget) -> Result<Self, ParameterError> {
-        let (epsilon, delta) = (budget.epsilon(), budget.delta());
+        let epsilon = budget.epsilon();
+        let delta = budget.delta();
         require(delta > 0.0, "delta", delta, "a number above 0, for a filter")?;
         let ln = -delta.ln();
         let root = (ln + epsilon).sqrt() - ln.sqrt();
@@ -107,7 +108,8 @@ impl Filter {
     /// # Errors
     /// If δ is 0, the order is not above 1, or the budget is too small for any release.
     pub fn new(budget: Budget, measure: Measure) -> Result<Self, ParameterError> {
-        let (epsilon, delta) = (budget.epsilon(), budget.delta());
+        let epsilon = budget.epsilon();
+        let delta = budget.delta();
         require(delta > 0.0, "delta", delta, "a number above 0, for a filter")?;
         measure.check()?;
         let (bound, _) = bisect(0.0, epsilon + 1e3, 200, |cost| measure.epsilon(cost, delta) <= epsilon);

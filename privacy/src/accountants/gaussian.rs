@@ -65,7 +65,8 @@ impl Mu {
         if self.0 == 0.0 {
             return f64::NEG_INFINITY;
         }
-        let (middle, half) = (-epsilon / self.0, 0.5 * self.0);
+        let middle = -epsilon / self.0;
+        let half = 0.5 * self.0;
         let upper = ln_normal_cdf(middle + half);
         let gap = if self.0 < SMALL {
             self.0

@@ -47,7 +47,8 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> 
     }
     let composition = Composition::of(ledger, group, TAILS * delta).ok_or(Refusal::NoDominatingPair)?;
     let rest = composition.rest(delta)?;
-    let (mut worst, mut guess) = (0.0_f64, 1.0);
+    let mut worst = 0.0_f64;
+    let mut guess = 1.0;
     for direction in composition.directions() {
         if worst > 0.0 && Saddle::rules_out(&composition, *direction, worst, rest, guess) {
             continue;
@@ -128,7 +129,8 @@ impl Grid {
     /// `Σ p e^{l_{index+1} − l}` over that mass, until it returns something.
     fn scan<T>(&self, mut visit: impl FnMut(usize, f64, f64) -> Option<T>) -> Option<T> {
         let decay = (-self.spacing).exp();
-        let (mut mass, mut weighted) = (0.0, 0.0);
+        let mut mass = 0.0;
+        let mut weighted = 0.0;
         for index in (0..self.masses.len()).rev() {
             if let Some(found) = visit(index, mass, weighted) {
                 return Some(found);
@@ -152,7 +154,8 @@ impl Grid {
         let found = self.scan(|index, mass, weighted| {
             let loss = self.loss(index);
             let at_zero = loss <= 0.0;
-            let (next, rest) = (loss + self.spacing, delta - self.beyond(loss.max(0.0)));
+            let next = loss + self.spacing;
+            let rest = delta - self.beyond(loss.max(0.0));
             // δ(ε) = mass − e^{ε − next}·weighted for ε from `loss` to `next`.
             let here = mass - (loss.max(0.0) - next).exp() * weighted;
             if here > rest {
@@ -253,7 +256,8 @@ impl Cells {
 /// The losses outside which the tilted law of the ledger has a mass below `e^{-OUTSIDE}`, by Chernoff
 /// bounds.
 fn window(composition: &Composition, direction: Direction, saddle: &Saddle) -> Range<f64> {
-    let (mut low, mut high) = (f64::NEG_INFINITY, f64::INFINITY);
+    let mut low = f64::NEG_INFINITY;
+    let mut high = f64::INFINITY;
     let (least, most) = composition.range(direction);
     let largest = (16.0 / saddle.variance.sqrt()).min(100.0 * (saddle.s + 1.0));
     for power in -8..=0 {

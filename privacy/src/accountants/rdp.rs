@@ -130,8 +130,11 @@ impl Curve {
             let value = value(self.sum(order), order);
             if value.is_nan() { f64::INFINITY } else { value }
         };
-        let (mut low, mut middle, mut high) = (LEAST_LESS_ONE.ln(), 0.0, std::f64::consts::LN_2);
-        let (mut here, mut there) = (at(middle), at(high));
+        let mut low = LEAST_LESS_ONE.ln();
+        let mut middle = 0.0;
+        let mut high = std::f64::consts::LN_2;
+        let mut here = at(middle);
+        let mut there = at(high);
         while there < here && high < MOST_LESS_ONE.ln() {
             (low, middle, here) = (middle, high, there);
             high += std::f64::consts::LN_2;

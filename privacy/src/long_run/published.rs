@@ -10,7 +10,9 @@ use crate::Positive;
 ///
 /// (a) and (b) (constant, cyclic) are false as stated; (c) (stage) holds, since it is above composition.
 pub fn fed_avg(local: Local, schedule: Schedule, noise: Positive, rounds: u32) -> Option<f64> {
-    let (steps, clients, t) = (f64::from(local.steps), f64::from(local.clients), f64::from(rounds));
+    let steps = f64::from(local.steps);
+    let clients = f64::from(local.clients);
+    let t = f64::from(rounds);
     let scale = 2.0 * local.clip.get() / (clients.sqrt() * noise.get());
     let smooth = local.learning_rate.get() * local.smoothness.get();
     match schedule {
@@ -34,7 +36,8 @@ fn saturating(ln_growth: f64, rounds: f64) -> f64 {
 
 /// μ of theorem 4 for FedProx with the proximal weight `alpha`, which is false as stated.
 pub fn fed_prox(local: Local, alpha: Positive, noise: Positive, rounds: u32) -> f64 {
-    let (alpha, smoothness) = (alpha.get(), local.smoothness.get());
+    let alpha = alpha.get();
+    let smoothness = local.smoothness.get();
     let scale = 2.0 * local.clip.get() / (f64::from(local.clients).sqrt() * alpha * noise.get());
     let ln_growth = (alpha / (alpha - smoothness)).ln();
     let limit = (2.0 * alpha - smoothness) / smoothness;

@@ -114,7 +114,8 @@ impl WeightedPair {
     /// Point of the interval at which the loss, which rises, reaches `edge`, by secant steps from a guess.
     fn crossing(&self, interval: Range<f64>, edge: f64, guess: f64, tolerance: f64) -> f64 {
         let Range { start: mut low, end: mut high } = interval;
-        let (mut x0, mut f0) = (low, self.at(low).1 - edge);
+        let mut x0 = low;
+        let mut f0 = self.at(low).1 - edge;
         let mut x = (low + guess).min(high);
         for _ in 0..60 {
             let f = self.at(x).1 - edge;
@@ -134,7 +135,8 @@ impl WeightedPair {
     }
 
     fn piece(&self, from: f64, to: f64, rule: &[(f64, f64)], points: &mut Points) {
-        let (middle, half) = (f64::midpoint(from, to), 0.5 * (to - from));
+        let middle = f64::midpoint(from, to);
+        let half = 0.5 * (to - from);
         for (node, weight) in rule {
             self.push((half * weight).ln(), middle + half * node, points);
         }
@@ -146,7 +148,8 @@ impl WeightedPair {
             Noise::DiscreteGaussian(sd) => {
                 // Far enough for orders up to a thousand deviations.
                 let far = (REACH * sd).max(2.0 * self.spread()) + 2.0;
-                let (low, high) = (-far - self.spread(), far + self.spread());
+                let low = -far - self.spread();
+                let high = far + self.spread();
                 let reach = (12.0 * sd + 12.0).ceil() as i64;
                 let norm: f64 = (1..=reach).map(|x| (-0.5 * (x as f64 / sd).powi(2)).exp()).sum();
                 (low, high, (2.0 * norm).ln_1p())

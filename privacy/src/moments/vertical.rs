@@ -59,7 +59,8 @@ impl Vertical {
 
     /// `ln E_Q[e^{tL}]`.
     pub(crate) fn ln_moment(&self, im: f64) -> Complex {
-        let (mut squares, mut products) = ([0.0; LANES], [0.0; LANES]);
+        let mut squares = [0.0; LANES];
+        let mut products = [0.0; LANES];
         let fits = self.largest * im.abs() <= trigonometry::LARGEST;
         for (halves, weights) in self.halves.iter().zip(&self.weights) {
             let angles = halves.map(|half| half * im);

@@ -22,8 +22,10 @@ pub(crate) fn bisect(mut low: f64, mut high: f64, steps: u32, below: impl Fn(f64
 /// golden sections until the interval is `tolerance` wide.
 pub(crate) fn minimise(mut low: f64, mut high: f64, tolerance: f64, f: impl Fn(f64) -> f64) -> (f64, f64) {
     const SECTION: f64 = 0.618_033_988_749_894_9;
-    let (mut a, mut b) = (high - SECTION * (high - low), low + SECTION * (high - low));
-    let (mut fa, mut fb) = (f(a), f(b));
+    let mut a = high - SECTION * (high - low);
+    let mut b = low + SECTION * (high - low);
+    let mut fa = f(a);
+    let mut fb = f(b);
     while high - low > tolerance && a < b {
         if fa <= fb {
             (high, b, fb) = (b, a, fa);

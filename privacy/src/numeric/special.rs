@@ -67,7 +67,8 @@ pub(crate) fn binomial_tail(n: u64, p: f64, k: u64) -> f64 {
     // Upwards from k + 1 where the terms fall, or one minus the sum downwards from k.
     let upper = (k + 1) as f64 > n as f64 * p;
     let mut term = ln_term(if upper { k + 1 } else { k }).exp();
-    let (mut sum, mut i) = (0.0, if upper { k + 1 } else { k });
+    let mut sum = 0.0;
+    let mut i = if upper { k + 1 } else { k };
     loop {
         sum += term;
         if term <= sum * 1e-18 {

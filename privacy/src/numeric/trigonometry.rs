@@ -29,10 +29,12 @@ const COSINE: [f64; 6] = [
 /// `sin x` and `cos x` for `|x|` up to [`LARGEST`], off by less than 1e-15.
 #[inline]
 pub(crate) fn sin_cos<const N: usize>(x: [f64; N]) -> ([f64; N], [f64; N]) {
-    let (mut sines, mut cosines) = ([0.0; N], [0.0; N]);
+    let mut sines = [0.0; N];
+    let mut cosines = [0.0; N];
     for i in 0..N {
         let shifted = x[i] * std::f64::consts::FRAC_2_PI + TO_INTEGER;
-        let (quadrant, turns) = (shifted.to_bits(), shifted - TO_INTEGER);
+        let quadrant = shifted.to_bits();
+        let turns = shifted - TO_INTEGER;
         let r = x[i] - turns * HALF_PI[0] - turns * HALF_PI[1] - turns * HALF_PI[2];
         let z = r * r;
         let [a, b, c, d, e, f] = SINE;
@@ -40,7 +42,8 @@ pub(crate) fn sin_cos<const N: usize>(x: [f64; N]) -> ([f64; N], [f64; N]) {
         let [a, b, c, d, e, f] = COSINE;
         let cosine = 1.0 - 0.5 * z + z * z * (a + z * (b + z * (c + z * (d + z * (e + z * f)))));
         let swap = (quadrant & 1).wrapping_neg();
-        let (s, c) = (sine.to_bits(), cosine.to_bits());
+        let s = sine.to_bits();
+        let c = cosine.to_bits();
         sines[i] = f64::from_bits((s & !swap | c & swap) ^ (quadrant & 2) << 62);
         cosines[i] = f64::from_bits((c & !swap | s & swap) ^ (quadrant.wrapping_add(1) & 2) << 62);
     }

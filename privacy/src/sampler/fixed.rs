@@ -97,7 +97,8 @@ impl Fixed {
     #[inline(never)]
     pub(super) fn shift_right(self, bits: u32) -> Self {
         let mut shifted = Self::ZERO;
-        let (limbs, bits) = ((bits / 64) as usize, bits % 64);
+        let limbs = (bits / 64) as usize;
+        let bits = bits % 64;
         for i in limbs..LIMBS {
             let from = i - limbs;
             let above = if from > 0 && bits > 0 { self.0[from - 1] << (64 - bits) } else { 0 };
@@ -146,7 +147,9 @@ fn series(x: Fixed) -> Fixed {
     const HALVINGS: u32 = 16;
     let x = x.shift_right(HALVINGS);
     // 1 − e^{−y} = y − y²/2 + y³/6 − …, positive and negative terms apart.
-    let (mut plus, mut minus, mut term) = (x, Fixed::ZERO, x);
+    let mut plus = x;
+    let mut minus = Fixed::ZERO;
+    let mut term = x;
     for k in 2..=24 {
         term = term.mul(x).div(k);
         if k % 2 == 0 {

@@ -93,7 +93,8 @@ impl Fields {
     /// The noise of a word with what is known of its slot, unless it is open.
     #[inline(always)]
     fn propose(self, word: u32, slot: u32) -> (i32, bool) {
-        let (cut, other) = (slot >> SLOT_BITS, slot & (SLOTS as u32 - 1));
+        let cut = slot >> SLOT_BITS;
+        let other = slot & (SLOTS as u32 - 1);
         let fraction = self.fraction(word);
         let outcome = if fraction < cut { Self::slot(word) } else { other };
         let noise = self.noise(word, outcome.wrapping_sub(1), self.offset(word));
@@ -157,12 +158,14 @@ impl Short {
 
     /// Whether the draw in a slot is below its cut; where its bits meet the cut, more bits decide.
     fn is_own(&self, word: u32, slot: u32, random: &mut impl Rng) -> bool {
-        let (fraction, cut) = (self.fields.fraction(word), slot >> SLOT_BITS);
+        let fraction = self.fields.fraction(word);
+        let cut = slot >> SLOT_BITS;
         if fraction != cut {
             return fraction < cut;
         }
         let bits = FREE_BITS - self.fields.offset_bits;
-        let (mut leading, exact) = (u64::from(fraction), &self.exact_cuts[Fields::slot(word) as usize]);
+        let mut leading = u64::from(fraction);
+        let exact = &self.exact_cuts[Fields::slot(word) as usize];
         for limb in exact {
             let more = random.next_u64();
             let draw = leading << (64 - bits) | more >> bits;
@@ -201,7 +204,8 @@ impl Short {
         let log = -libm::log((height as f64 + 0.5) * one);
         let y = libm::sqrt(2.0 * log) * self.scale;
         let block = y as u64;
-        let (part, t) = (y - block as f64, place as f64 * one);
+        let part = y - block as f64;
+        let t = place as f64 * one;
         let sure = SURE_LOG.contains(&log)
             && part > SURE_PLACE
             && part < 1.0 - SURE_PLACE
@@ -216,7 +220,8 @@ impl Short {
     #[cold]
     fn rest_exactly(&self, [height, place]: [u64; 2], mut block: u64, random: &mut impl Rng) -> (u64, bool) {
         let mut more = |first| Fixed([first, random.next_u64(), random.next_u64(), random.next_u64(), 0, 0]);
-        let (height, t) = (more(height), more(place));
+        let height = more(height);
+        let t = more(place);
         while block < SLOTS as u64 && density(block + 1, self.kappa) > height {
             block += 1;
         }

@@ -89,7 +89,8 @@ impl Skellam {
     fn poisson(&self, random: &mut impl Rng) -> u64 {
         let draw = random.next_u64();
         let cell = (draw >> (64 - GUIDE_BITS)) as usize;
-        let (low, high) = (self.guide[cell] as usize, self.guide[cell + 1] as usize);
+        let low = self.guide[cell] as usize;
+        let high = self.guide[cell + 1] as usize;
         let mut row = low + self.leading[low..=high].partition_point(|end| *end < draw);
         if self.leading[row] == draw {
             let draw = [draw, random.next_u64(), random.next_u64()];
@@ -108,7 +109,8 @@ fn poisson(variance: u64) -> (u64, Vec<Fixed>) {
     let mode = variance / 2;
     let top = Fixed::ratio(1, 1 << MODE_BITS);
     let mut weights = Vec::new();
-    let (mut k, mut weight) = (mode, top);
+    let mut k = mode;
+    let mut weight = top;
     while k > 0 {
         weight = weight.div(variance).times(2 * k);
         if !counts(&weight) {

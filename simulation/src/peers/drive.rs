@@ -121,7 +121,8 @@ impl Drive<'_, '_> {
     /// Writes down where everything stands.
     fn keep(&mut self) -> Step {
         let Self { fleet, setup, clock, run, pace, metrics, .. } = self;
-        let (file, rounds) = (setup.folder.join(STATE).join(FILE), metrics.lines.len() as u64);
+        let file = setup.folder.join(STATE).join(FILE);
+        let rounds = metrics.lines.len() as u64;
         if rounds == 0 {
             return Ok(());
         }

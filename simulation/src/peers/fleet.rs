@@ -114,11 +114,13 @@ impl Fleet {
             (0..n).for_each(|share| members.weigh(member(share), shares.size(share) as u64));
         }
         for share in 0..n {
-            let (config, model) = (mixing.config.clone(), origin.as_ref().clone());
+            let config = mixing.config.clone();
+            let model = origin.as_ref().clone();
             let machine = Machine::begin(config, member(share), members.clone(), 0, model);
             let machine = machine.map_err(|error| wrong(error.to_string()))?;
             let machine = machine.from_origin(&origin).with_own(mixing.beside());
-            let (name, trained) = (client_name(share), (Vec::new(), 0.0));
+            let name = client_name(share);
+            let trained = (Vec::new(), 0.0);
             nodes.push(Node { machine, name, share, last_end: None, trained });
         }
         nodes.sort_by_key(|node| node.machine.me().id);
@@ -224,7 +226,8 @@ impl Fleet {
             let node = self.node(at);
             (node.name.clone(), node.share, node.last_end.clone())
         };
-        let (spec, local) = (&self.spec, &self.mixing.local);
+        let spec = &self.spec;
+        let local = &self.mixing.local;
         let model = std::mem::take(&mut request.model);
         let peer_round = PeerRound { spec, local, round, last_end: last_end.as_deref() };
         let job = peer_round.job(&model, request.shift.clone());
@@ -235,7 +238,8 @@ impl Fleet {
         let sketch = self.sketch(round, &change);
         let seed = difference_seed(packing_seed(spec.seed, &name), round);
         let pack = |off: Vec<f32>| self.form.pack(&off, seed);
-        let (step, steps) = (spec.lr(round).into(), run.steps.into());
+        let step = spec.lr(round).into();
+        let steps = run.steps.into();
         let done = answer(*request, &model, change, step, steps, &self.origin, pack)?;
         let end = (local.relax != 0.0).then_some(run.end);
         Ok(Finished { done, facts: Some((sketch, loss, end)) })
@@ -252,7 +256,8 @@ impl Fleet {
         let own = OwnRound { program, request, spec: &self.spec, round };
         let start = own.start();
         let job = PeerRound { spec: &self.spec, local: &self.mixing.local, round, last_end: None };
-        let (job, go) = (job.job(&start, None), &mut |_| ControlFlow::Continue(()));
+        let job = job.job(&start, None);
+        let go = &mut |_| ControlFlow::Continue(());
         let LocalResult { run, loss, .. } = local_run(&self.model, &self.shares.of(share), &job, &name, go)?;
         let done = own.answer(&start, run.end, run.steps);
         let sketch = self.sketch(round, &done.change[..request.parameters]);

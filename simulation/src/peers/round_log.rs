@@ -119,7 +119,8 @@ impl RoundLog {
         let accuracies = || judged.iter().filter_map(|scores| share(fleet, *scores));
         let losses = judged.iter().map(mean_loss);
         let masses = || told.iter().map(|told| told.w);
-        let (before, bytes) = (std::mem::replace(&mut self.closed, now), std::mem::take(&mut self.bytes));
+        let before = std::mem::replace(&mut self.closed, now);
+        let bytes = std::mem::take(&mut self.bytes);
         Line {
             metrics: Metrics {
                 seconds: (now - before) as f64 / 1e3,

@@ -43,7 +43,8 @@ pub struct ClientAtEnd {
 impl Evaluator<'_> {
     /// Judges the final model on each client, if the run asks for it or the data name a few clients.
     pub(super) fn clients_at_end(&self, w: &Vector, absent: &Absent) -> Vec<ClientAtEnd> {
-        let (spec, clients) = (&self.spec, self.shares.clients());
+        let spec = &self.spec;
+        let clients = self.shares.clients();
         let asked = spec.evaluation.tuned > 0 || spec.evaluation.held_out_clients > 0.0;
         let named = clients <= NAMED && !self.shares.names(0).is_empty();
         let built_in = !matches!(spec.model, ModelSpec::Flat { .. } | ModelSpec::External(_));
@@ -101,8 +102,9 @@ impl Evaluator<'_> {
 /// Held-out examples of each client: its own where the data say whose they are, else some with its mix of labels, else an
 /// equal part.
 fn held_out_parts(evaluator: &Evaluator<'_>, test: &Dataset) -> Vec<Vec<usize>> {
-    let (shares, clients, seed) =
-        (evaluator.shares, evaluator.shares.clients(), evaluator.spec.division_seed());
+    let shares = evaluator.shares;
+    let clients = evaluator.shares.clients();
+    let seed = evaluator.spec.division_seed();
     let is_natural = matches!(evaluator.spec.data.partition, Some(PartitionSpec::Natural {}));
     let divided = evaluator.held_out.filter(|_| is_natural || test.labels().is_none());
     let part = |client: usize| match divided {

@@ -156,7 +156,8 @@ impl Evaluator<'_> {
 
     /// The reports of clients, by name, in this order.
     pub(super) fn judge_clients(&self, server: &Vectors, asked: &[(String, u64)]) -> Vec<Evaluated> {
-        let (clients, seed) = (self.shares.clients(), self.spec.division_seed());
+        let clients = self.shares.clients();
+        let seed = self.spec.division_seed();
         let Some(test) = self.test else { return vec![Evaluated::default(); asked.len()] };
         let judge = |at: usize| {
             let (Some(divided), Some(client)) = (self.held_out, client_index(&asked[at].0)) else {

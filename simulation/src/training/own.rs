@@ -195,7 +195,8 @@ fn divisible(model: &mut Process, spec: &RunSpec, examples: usize) -> Result<Dat
 
 /// A data set for each client, end to end, and where each begins.
 fn natural(model: &mut Process, clients: usize) -> Result<(Dataset, Option<Natural>), TrainError> {
-    let (mut found, mut owners) = (Natural::default(), Vec::new());
+    let mut found = Natural::default();
+    let mut owners = Vec::new();
     for client in 0..clients {
         found.begins.push(owners.len());
         let examples = model.examples(Some(client), Split::Train)?;

@@ -140,7 +140,8 @@ impl<'a> PrivateRun<'a> {
         round: u64,
         secret: Option<&Secret>,
     ) -> Result<Released, SimulationError> {
-        let (lr, rotation) = (spec.lr(round), spec.rotation(round));
+        let lr = spec.lr(round);
+        let rotation = spec.rotation(round);
         let aggregator = self.aggregator;
         if let Some(line) = pay(aggregator, &mut self.journal, &self.run, round + 1)? {
             let written = self.file.write_all(line.as_bytes()).and_then(|()| self.file.sync_data());

@@ -61,7 +61,8 @@ pub fn run_from(
     let mut absent: Absent = held_out(&setup.spec, setup.clients);
     absent.extend(start.absent);
     let absent = &absent;
-    let (present, needed) = (setup.clients.saturating_sub(absent.len()), setup.spec.cohort.min_updates);
+    let present = setup.clients.saturating_sub(absent.len());
+    let needed = setup.spec.cohort.min_updates;
     // Without rounds a client sends as many updates as it likes.
     if setup.spec.asynchronous.is_none() && !absent.is_empty() && present < needed {
         return Err(SimulationError::Setup(format!(
@@ -140,7 +141,8 @@ impl<'a, 'w> Drive<'a, 'w> {
     ) -> Self {
         // Nobody is there from whom updates would be hidden, so a sum of few is as good as one of many.
         let open = RunSpec { secure: None, ..server.spec.as_ref().clone() };
-        let (mut rules, mut restored) = (Rules::from(&open), server.record.restored());
+        let mut rules = Rules::from(&open);
+        let mut restored = server.record.restored();
         let present = server.shares.clients() - absent.len();
         if !absent.is_empty() {
             rules.min_workers = rules.min_workers.min(present);
@@ -361,7 +363,8 @@ impl<'a, 'w> Drive<'a, 'w> {
         self.line = self.server.commit(action, self.agenda.now, self.machine.secret())?;
         let Some(line) = &mut self.line else { return Ok(()) };
         line.metrics.asynchronous = told;
-        let (round, digest) = (line.metrics.round, line.metrics.model_digest);
+        let round = line.metrics.round;
+        let digest = line.metrics.model_digest;
         if asynchronous.is_some() {
             let machine = &self.machine;
             self.agenda.timers.retain(|(_, token)| !token.is_over(round) && !machine.is_void(token));
@@ -402,7 +405,8 @@ impl<'a, 'w> Drive<'a, 'w> {
 
     /// The machine judges the round by its complete line.
     fn judge(&mut self, line: &mut Line) {
-        let (round, value) = (line.metrics.round, line.metrics.judged_by(&self.server.spec.evaluation));
+        let round = line.metrics.round;
+        let value = line.metrics.judged_by(&self.server.spec.evaluation);
         if let Some(missing) = line.metrics.missing(&self.server.spec.evaluation) {
             (self.watch)(Notice::Event(&missing));
         }

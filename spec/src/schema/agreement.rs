@@ -124,7 +124,8 @@ struct At<'a> {
 pub fn agree(mut all: Vec<Description>) -> Result<Agreed, Disagreements> {
     all.sort_by(|a, b| a.site.cmp(&b.site));
     let Some(first) = all.first() else { return Err(Disagreement::Nobody("a table").into()) };
-    let (mut notes, mut faults) = (Vec::new(), Vec::new());
+    let mut notes = Vec::new();
+    let mut faults = Vec::new();
     let label = &first.label.name;
     for other in all.iter().filter(|site| fold_name(&site.label.name) != fold_name(label)) {
         faults.push(Disagreement::Label {
@@ -203,7 +204,8 @@ fn lonely_classes(label: &ColumnKind, sites: &[At<'_>]) -> Vec<String> {
     let note = |value: &String| {
         let has = |site: &&At<'_>| site.column.told.values().iter().any(|one| fold(one) == fold(value));
         let mut having = sites.iter().filter(has);
-        let (first, more) = (having.next()?, having.next());
+        let first = having.next()?;
+        let more = having.next();
         let site = first.site;
         (more.is_none() && sites.len() > 2)
             .then(|| format!("class {value} is at {site} only: another spelling?"))
@@ -227,7 +229,8 @@ fn join(told: &[At<'_>], notes: &mut Vec<String>) -> Result<ColumnFacts, Disagre
             ));
         }
         let apart = |here: &str, there: &str| {
-            let (here, there) = (format!("{here} at {}", first.site), format!("{there} at {}", next.site));
+            let here = format!("{here} at {}", first.site);
+            let there = format!("{there} at {}", next.site);
             Err(Disagreement::Column { column: name.clone(), here, there })
         };
         if let (ColumnFacts::Number { unit: Some(here), .. }, ColumnFacts::Number { unit: Some(there), .. }) =
@@ -254,8 +257,10 @@ fn join(told: &[At<'_>], notes: &mut Vec<String>) -> Result<ColumnFacts, Disagre
 
 /// The means of two sites if they hardly measure the same thing in the same unit.
 fn suspicious(here: &Moments, there: &Moments) -> Option<(f64, f64)> {
-    let ((a, one), (b, other)) = (here.mean_and_deviation()?, there.mean_and_deviation()?);
-    let (small, large) = (one.min(other), one.max(other));
+    let (a, one) = here.mean_and_deviation()?;
+    let (b, other) = there.mean_and_deviation()?;
+    let small = one.min(other);
+    let large = one.max(other);
     let far = (a - b).abs() > SUSPICIOUS * large || large > SUSPICIOUS * small;
     (small > 0.0 && far).then_some((a, b))
 }

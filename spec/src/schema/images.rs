@@ -54,7 +54,8 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
     for other in others {
         let there = &other.images;
         let apart = |here: String, there: String, key| {
-            let (here, there) = (format!("{here} at {}", first.site), format!("{there} at {}", other.site));
+            let here = format!("{here} at {}", first.site);
+            let there = format!("{there} at {}", other.site);
             Err(Disagreement::Images { here, there, key })
         };
         if (there.height, there.width, there.fit) != (height, width, fit) {
@@ -81,9 +82,11 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
         let at = |site: &ImageSite| of(site).get(channel).or_else(|| of(site).first()).copied().unwrap_or(0);
         all.iter().map(|site| u128::from(at(site))).sum()
     };
-    let (mut mean, mut std) = (Vec::new(), Vec::new());
+    let mut mean = Vec::new();
+    let mut std = Vec::new();
     for channel in 0..channels {
-        let (total, squares) = (sum(|site| &site.sums, channel), sum(|site| &site.squares, channel));
+        let total = sum(|site| &site.sums, channel);
+        let squares = sum(|site| &site.squares, channel);
         let spread = pixels.checked_mul(squares).zip(total.checked_mul(total));
         let spread = spread.and_then(|(squares, total)| squares.checked_sub(total));
         let (Some(spread), Some(all)) = (spread, pixels.checked_mul(pixels)) else {

@@ -98,7 +98,9 @@ impl Site {
 /// # Errors
 /// Every reason why there is none.
 pub fn agree_on(sites: Vec<Site>) -> Result<Agreed, Disagreements> {
-    let (mut tables, mut images, mut texts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut tables = Vec::new();
+    let mut images = Vec::new();
+    let mut texts = Vec::new();
     for site in sites {
         match site {
             Site::Images(site) => images.push(site),

@@ -110,7 +110,8 @@ fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
 /// MNIST's layout: the bytes are the images' file and, from the middle on, the labels'.
 pub(super) fn idx(data: &[u8]) -> bool {
     let mut input = Reader(data);
-    let (how, cut) = (input.byte(), usize::from(u16::from_le_bytes(input.array())));
+    let how = input.byte();
+    let cut = usize::from(u16::from_le_bytes(input.array()));
     let (images, labels) = input.0.split_at(cut.min(input.0.len()));
     let ending = if how & 1 == 1 { ".gz" } else { "" };
     let dir = memory_dir();

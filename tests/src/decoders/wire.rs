@@ -31,7 +31,8 @@ pub(super) fn chunks(data: &[u8]) -> bool {
     let mut assembler = Assembler::new(LENGTH, announced);
     let mut whole: Vec<u8> = Vec::new();
     while !input.0.is_empty() {
-        let (how, length) = (input.byte(), usize::from(input.byte()));
+        let how = input.byte();
+        let length = usize::from(input.byte());
         let offset = if how.is_multiple_of(4) { input.word() } else { assembler.received() };
         let mut piece = chunk(offset, input.bytes(length).into());
         if (how >> 2).is_multiple_of(4) {
@@ -44,7 +45,8 @@ pub(super) fn chunks(data: &[u8]) -> bool {
         }
         assert!(assembler.arrived().len() <= LENGTH);
     }
-    let (complete, received) = (assembler.is_complete(), assembler.received());
+    let complete = assembler.is_complete();
+    let received = assembler.received();
     assert_eq!(received, whole.len() as u64);
     let Ok(values) = assembler.finish() else { return false };
     assert!(complete && Digest::of(&whole) == announced);
@@ -154,20 +156,25 @@ pub(super) fn header(data: &[u8]) -> bool {
 /// An assignment and an evaluation, as a worker reads them.
 pub(super) fn assignment(data: &[u8]) -> bool {
     let mut input = Reader(data);
-    let (how, run) = (input.byte(), input.byte());
+    let how = input.byte();
+    let run = input.byte();
     let vector = |input: &mut Reader<'_>| {
-        let (name, digest) = (usize::from(input.byte() % 16), usize::from(input.byte() % 40));
+        let name = usize::from(input.byte() % 16);
+        let digest = usize::from(input.byte() % 40);
         v1::VectorRef { name: input.text(name), digest: input.bytes(digest), length: input.word() }
     };
     let vectors: Vec<v1::VectorRef> = (0..how >> 5).map(|_| vector(&mut input)).collect();
-    let (round, lr) = (input.word(), f32::from_le_bytes(input.array()));
+    let round = input.word();
+    let lr = f32::from_le_bytes(input.array());
     let run = if how & 1 == 0 { "fuzz-1".to_owned() } else { input.text(usize::from(run)) };
     let spec = String::from_utf8_lossy(input.0).into_owned();
     let body = if how & 2 == 0 {
-        let (committed, remaining_ms) = (Some(round), round);
+        let committed = Some(round);
+        let remaining_ms = round;
         // Any number at all, where a run may promise nothing.
         let clip_norm = (how & 4 == 4).then_some(f64::from(lr));
-        let (begins_anew, together) = (how & 8 == 8, Vec::new());
+        let begins_anew = how & 8 == 8;
+        let together = Vec::new();
         let assignment = v1::Assignment {
             run,
             round,
@@ -183,7 +190,8 @@ pub(super) fn assignment(data: &[u8]) -> bool {
         Body::Assignment(assignment)
     } else {
         let model = vectors.into_iter().next();
-        let (packed, buffers) = (model.clone(), model.clone());
+        let packed = model.clone();
+        let buffers = model.clone();
         Body::Evaluate(v1::EvaluationRequest { run, round, spec, model, packed, buffers })
     };
     matches!(

@@ -199,7 +199,8 @@ fn byzantine(algorithm: &str, seed: u64) -> Schedule {
 
 /// FedBuff and FedAsync in turns, under faults that go in turns, too.
 fn buffered(_: &str, seed: u64) -> Schedule {
-    let (staleness, max_staleness) = (Staleness::default(), if seed.is_multiple_of(5) { 2 } else { 20 });
+    let staleness = Staleness::default();
+    let max_staleness = if seed.is_multiple_of(5) { 2 } else { 20 };
     let concurrency = [None, Some(4), Some(2)][(seed / 2 % 3) as usize];
     let (section, rounds) = if seed.is_multiple_of(2) {
         let buffer_size = [3, 2, 9][(seed / 4 % 3) as usize];
@@ -216,7 +217,10 @@ fn buffered(_: &str, seed: u64) -> Schedule {
     };
     let base = if seed / 2 % 4 == 3 { byzantine(algorithm, seed) } else { with(algorithm, seed, faults) };
     let least = [1, 2][(seed / 8 % 2) as usize].min(section.buffer_size());
-    let (cohort, evaluate_every, deadline_s, rejoin_s) = (None, 0, 8, 4);
+    let cohort = None;
+    let evaluate_every = 0;
+    let deadline_s = 8;
+    let rejoin_s = 4;
     Schedule {
         asynchronous: Some(section),
         rounds,

@@ -126,7 +126,8 @@ impl Schedule {
                 return Err(ScheduleError::Zero(key));
             }
         }
-        let (byzantine, workers) = (self.byzantine.len(), self.workers);
+        let byzantine = self.byzantine.len();
+        let workers = self.workers;
         if byzantine > workers {
             return Err(ScheduleError::Byzantine { byzantine, workers });
         }

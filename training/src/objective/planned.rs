@@ -47,7 +47,9 @@ pub(super) struct PlanMessage<'a> {
 
 impl<'a> PlanMessage<'a> {
     pub(super) fn of(plan: &'a LocalPlan, size: &StepSize) -> Self {
-        let (mut numbers, mut vectors, mut carried) = (Map::new(), Vec::new(), None);
+        let mut numbers = Map::new();
+        let mut vectors = Vec::new();
+        let mut carried = None;
         let mut put = |name: &str, value: Value| drop(numbers.insert(name.to_owned(), value));
         put("lr", json!(size.lr));
         put("decay", json!(size.weight_decay));

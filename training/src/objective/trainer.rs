@@ -319,7 +319,8 @@ impl<O: Objective> ObjectiveRun<'_, O> {
                 Split::Train,
             )?)?);
         }
-        let (mut done, mut loss) = (0, 0.0);
+        let mut done = 0;
+        let mut loss = 0.0;
         for epoch in 0.. {
             let mut batches = self.epoch(epoch);
             batches.truncate((due - done) as usize);
@@ -478,7 +479,8 @@ struct MicroBatches {
 
 impl MicroBatches {
     fn of(batches: &[Vec<usize>], accumulate: usize) -> Self {
-        let (mut examples, mut of_batch) = (Vec::new(), Vec::new());
+        let mut examples = Vec::new();
+        let mut of_batch = Vec::new();
         for batch in batches {
             let from = examples.len();
             let size = batch.len().div_ceil(accumulate.max(1)).max(1);
@@ -503,7 +505,8 @@ fn gradient_of_parts(
         return objective.gradient(w, MiniBatch { number: range.start, again: step.again }, gradient);
     }
     let total: usize = parts.examples[range.clone()].iter().map(Vec::len).sum();
-    let (mut loss, mut part) = (0.0, vec![0.0; gradient.len()]);
+    let mut loss = 0.0;
+    let mut part = vec![0.0; gradient.len()];
     gradient.fill(0.0);
     for number in range {
         let share = parts.examples[number].len() as f64 / total as f64;
@@ -550,7 +553,8 @@ impl<O: Objective> Train for ObjectiveTrainer<O> {
 
     fn train(&mut self, job: &TrainJob, report: Report<'_>) -> Result<LocalResult, TrainError> {
         self.open_model(&job.spec)?;
-        let (name, part) = (self.worker.clone(), self.part(&job.spec)?);
+        let name = self.worker.clone();
+        let part = self.part(&job.spec)?;
         let client = ClientData { name: &name, number: None, examples: part.as_deref() };
         self.train_client(job, client, report)
     }

@@ -202,7 +202,8 @@ impl<R: Read> Input<'_, R> {
 
     fn pending(&mut self, header: PendingHeader) -> Result<Pending, FileError> {
         let PendingHeader { round, basis, facts, digest, upload, next } = header;
-        let (upload, next) = (self.vectors(&upload)?, self.vectors(&next)?);
+        let upload = self.vectors(&upload)?;
+        let next = self.vectors(&next)?;
         Ok(Pending { round, basis, facts, digest, upload, next })
     }
 }

@@ -131,7 +131,8 @@ impl Jobs {
             Err(Ended::Cancelled) => tracing::info!(%run, round, "stopped"),
             Err(Ended::Declined(reason, detail)) => {
                 let run = run.to_string();
-                let (round, reason) = (*round, reason.into());
+                let round = *round;
+                let reason = reason.into();
                 let refusal = v1::Decline { run, round, reason, detail, ..v1::Decline::default() };
                 decline(&mut self.line, refusal, cancel).await;
             }
@@ -229,7 +230,9 @@ impl Jobs {
             algorithm.packed().and_then(|name| order.vectors.iter().find(|vector| vector.name == name));
         let named = others.iter().chain([&model]).chain(packed).map(|vector| vector.digest);
         self.cache.keep(&order.run, named);
-        let (run, round, spec) = (&order.run, order.round, &order.spec);
+        let run = &order.run;
+        let round = order.round;
+        let spec = &order.spec;
         let mut down = Vectors::new();
         down.insert(MODEL.to_owned(), self.model(run, round, spec, &model, packed, cancel).await?);
         for vector in others {
@@ -274,13 +277,15 @@ impl Jobs {
         if let Some(held) = self.cache.get(&wanted.digest) {
             return Ok(held);
         }
-        let (began, length) = (Instant::now(), wanted.length as usize);
+        let began = Instant::now();
+        let length = wanted.length as usize;
         let mut reporter = Reporter::new(&self.line, run, round, Phase::Fetching);
         let mut report = |done| reporter.report(done, length as u64 * 4);
         let room = self.cache.room(length);
         let fetching = fetch(&mut self.line, run.as_str(), wanted.digest, room, &mut report);
         let vector = Arc::new(unless(cancel, fetching).await??);
-        let (mb, seconds) = (length as f64 * 4e-6, began.elapsed().as_secs_f64());
+        let mb = length as f64 * 4e-6;
+        let seconds = began.elapsed().as_secs_f64();
         tracing::info!(%run, round, vector = wanted.name, mb, seconds, "fetched");
         self.cache.insert(wanted.digest, Arc::clone(&vector));
         Ok(vector)
@@ -319,7 +324,8 @@ impl Jobs {
         let mut report = |done| reporter.report(done, bytes);
         let began = Instant::now();
         let verdict = unless(cancel, upload_bytes(&mut self.line, header, &parts, &mut report)).await?;
-        let (mb, seconds) = (bytes as f64 * 1e-6, began.elapsed().as_secs_f64());
+        let mb = bytes as f64 * 1e-6;
+        let seconds = began.elapsed().as_secs_f64();
         match verdict {
             Ok(Verdict::Counted { again }) => tracing::info!(%run, round, mb, seconds, again, "uploaded"),
             Ok(Verdict::Rejected { reason, detail }) => {
@@ -363,7 +369,9 @@ impl Jobs {
         for vector in [&order.model].into_iter().chain(&order.packed).chain(&order.buffers) {
             self.cache.keep_also(&order.run, vector.digest);
         }
-        let (run, round, spec) = (&order.run, order.round, &order.spec);
+        let run = &order.run;
+        let round = order.round;
+        let spec = &order.spec;
         let model = self.model(run, round, spec, &order.model, order.packed.as_ref(), cancel).await?;
         let buffers = self.buffers(order, cancel).await?;
         let job = EvaluateJob { spec: Arc::clone(&order.spec), model, buffers };

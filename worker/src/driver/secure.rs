@@ -108,7 +108,9 @@ impl Masking {
         cancel: &CancellationToken,
     ) -> (CancellationToken, AbortOnDropHandle<()>) {
         let token = cancel.child_token();
-        let (mut masking, run, refused) = (self.clone(), run.clone(), token.clone());
+        let mut masking = self.clone();
+        let run = run.clone();
+        let refused = token.clone();
         let watching = tokio::spawn(async move {
             if masking.accepted(&run, round).await.is_err() {
                 refused.cancel();
@@ -167,7 +169,8 @@ impl SecureDesk {
             let Some(whole) = self.pieces.join(piece) else { return };
             step = SecureStep::Open(whole);
         }
-        let (of, is_members) = (run.clone(), matches!(step, SecureStep::Mask(_)));
+        let of = run.clone();
+        let is_members = matches!(step, SecureStep::Mask(_));
         let answered = blocking(&self.rounds, move |rounds| {
             rounds.serve(history);
             answer(rounds, &of, round, step)
@@ -200,7 +203,8 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
             let met =
                 secure::circle(&told).map_err(SecureFault::from).and_then(|circle| rounds.meet(run, circle));
             met.err().map(|error| {
-                let (last, can_settle) = (rounds.last(run), error.can_settle());
+                let last = rounds.last(run);
+                let can_settle = error.can_settle();
                 Body::Decline(v1::Decline {
                     last,
                     can_settle,
@@ -213,14 +217,16 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
             let voted = salts.and_then(|salts| rounds.vote(run, round, salts));
             let objection =
                 voted.as_ref().err().map(|error| objection(rounds, run, round, error)).unwrap_or_default();
-            let (signature, last) = (voted.unwrap_or_default(), rounds.last(run));
+            let signature = voted.unwrap_or_default();
+            let last = rounds.last(run);
             Some(Body::Vote(v1::Vote { run: name, round, signature, objection, last }))
         }
         SecureStep::Open(told) => {
             let revealed = rounds.reveal(run, round, secure::opening(told));
             let objection =
                 revealed.as_ref().err().map(|error| objection(rounds, run, round, error)).unwrap_or_default();
-            let (shares, last) = (revealed.unwrap_or_default(), rounds.last(run));
+            let shares = revealed.unwrap_or_default();
+            let last = rounds.last(run);
             Some(Body::Shares(v1::Shares { run: name, round, shares, objection, last }))
         }
     }
@@ -236,6 +242,7 @@ fn objection(rounds: &mut SecureRounds, run: &RunId, round: u64, error: &SecureF
 }
 
 fn decline(run: &RunId, round: u64, detail: String) -> v1::Decline {
-    let (run, reason) = (run.to_string(), DeclineReason::Secure.into());
+    let run = run.to_string();
+    let reason = DeclineReason::Secure.into();
     v1::Decline { run, round, reason, detail, ..v1::Decline::default() }
 }

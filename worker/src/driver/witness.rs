@@ -151,7 +151,8 @@ impl Memory {
             if self.runs.len() >= RUNS {
                 self.runs.remove(0);
             }
-            let (coordinator, run) = (coordinator.to_owned(), run.to_owned());
+            let coordinator = coordinator.to_owned();
+            let run = run.to_owned();
             self.runs.push(Heard { coordinator, history, run, rounds, spec: String::new(), length: 0 });
             // At once: the run itself must not be forgotten.
             (self.is_new, self.written) = (true, None);

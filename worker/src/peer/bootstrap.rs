@@ -87,7 +87,8 @@ impl Bootstrap<'_> {
 
     async fn meet(&self, mut me: Member, detector: &FailureDetector) -> Start {
         let nodes = self.context.mixing.nodes;
-        let (mut told, refusals) = (0, LogLimiter::default());
+        let mut told = 0;
+        let refusals = LogLimiter::default();
         loop {
             let live = detector.live().await;
             if live.len() != told {

@@ -99,7 +99,8 @@ impl LocalTraining {
     pub(super) fn start(&mut self, machine: &mut Machine<f32>) {
         let Some(step) = self.wanted.filter(|_| self.trainer.is_some()) else { return };
         let repeats = self.context.mixing.repeats;
-        let (round, within) = (step / repeats, step % repeats);
+        let round = step / repeats;
+        let within = step % repeats;
         if within > 0 {
             self.wanted = None;
             self.only_mix(step);
@@ -111,7 +112,7 @@ impl LocalTraining {
         self.hand_out(trainer.as_mut(), machine);
         let spec = &self.context.spec;
         let every = spec.evaluation.every;
-        let evaluate = every > 0 && (round % every == 0 || round == spec.rounds);
+        let evaluate = every > 0 && (round.is_multiple_of(every) || round == spec.rounds);
         let measured = round > 0 && (std::mem::take(&mut self.is_sponsored) || self.summary.is_some());
         let job = Job {
             life: self.life,
@@ -129,7 +130,8 @@ impl LocalTraining {
     }
 
     fn spawn(&mut self, job: Job, trainer: Box<dyn Train>) {
-        let (teller, pace) = (self.teller.clone(), self.pace);
+        let teller = self.teller.clone();
+        let pace = self.pace;
         let run = move || {
             let tell = |outcome| drop(teller.send(outcome));
             let done = job.run(trainer, tell);

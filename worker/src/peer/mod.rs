@@ -193,12 +193,14 @@ async fn take_part(
     let wrong = |detail| WorkerError::Identity { file: config.identity.clone(), detail };
     let revoked = Revoked::default();
     let net = Net::new(&bundle, dial).map_err(|error| wrong(error.to_string()))?.except(revoked.clone());
-    let (name, bootstrap) = (config.name.to_string(), config.bootstrap.clone());
+    let name = config.name.to_string();
+    let bootstrap = config.bootstrap.clone();
     let detector = DetectorConfig { name: name.clone(), generation: wall, run, address, bootstrap };
     let detector = FailureDetector::start(detector, net.clone()).await;
     let (detector, inbox) = detector.map_err(WorkerError::Internal)?;
     let shared = Arc::new(Shared::new(run, bundle.authority().clone(), revoked));
-    let (own, kept) = (bundle.identity().clone(), store.path("revoked"));
+    let own = bundle.identity().clone();
+    let kept = store.path("revoked");
     let revocations = RevocationLists::read(config.revoked.clone(), kept, own, Arc::clone(&shared))?;
     shared.revoked.check(bundle.identity()).map_err(|error| wrong(error.to_string()))?;
     let (sender, mut inputs) = mpsc::channel(EVENTS);
@@ -286,7 +288,8 @@ async fn opened(
     mut trainer: Box<dyn Train>,
     spec: &Arc<RunSpec>,
 ) -> Result<(Opened, Box<dyn Train>), WorkerError> {
-    let (run, spec) = (Arc::clone(spec), Arc::clone(spec));
+    let run = Arc::clone(spec);
+    let spec = Arc::clone(spec);
     let opened = tokio::task::spawn_blocking(move || (trainer.open(&spec), trainer)).await;
     let (opened, trainer) = opened.map_err(|error| WorkerError::Internal(error.to_string()))?;
     let mut opened = opened.map_err(|error| WorkerError::Training(error.to_string()))?;

@@ -95,7 +95,8 @@ impl Net {
     }
 
     fn open(&self, connector: Connector, key: Key) -> Result<PeersClient<PacedChannel>, NetError> {
-        let (address, connection_kind) = (&key.0, key.1);
+        let address = &key.0;
+        let connection_kind = key.1;
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(channel) = known.get(&key) {
             return Ok(client(channel.clone()));

@@ -120,7 +120,8 @@ impl Node {
                 if let Some(receipts) = &mut self.receipts {
                     receipts.heard(&envelope, &self.machine)?;
                 }
-                let (from, missed) = (envelope.from, self.machine.missed(&envelope));
+                let from = envelope.from;
+                let missed = self.machine.missed(&envelope);
                 self.drive(Event::Received(envelope)).await?;
                 self.follow(from, missed).await
             }
@@ -192,9 +193,11 @@ impl Node {
     }
 
     async fn save(&mut self) -> Result<(), WorkerError> {
-        let (run, machine) = (self.context.shared.run, self.machine.state().clone());
+        let run = self.context.shared.run;
+        let machine = self.machine.state().clone();
         let last_end = self.training.last_end().map(Into::into);
-        let (store, shared) = (Arc::clone(&self.store), Arc::clone(&self.context.shared));
+        let store = Arc::clone(&self.store);
+        let shared = Arc::clone(&self.context.shared);
         let written = spawn_blocking(move || store.save(Record { run, machine, last_end }, &shared.digests));
         let written = written.await.map_err(|error| error.to_string()).flatten();
         written.map_err(|problem| WorkerError::StateDir { path: self.store.path("state"), problem })

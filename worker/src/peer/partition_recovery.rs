@@ -171,11 +171,15 @@ impl PartitionRecovery {
         if self.failed.is_some_and(|at| at.elapsed() <= PAUSE) {
             return None;
         }
-        let (old, own) = (machine.me(), machine.membership());
+        let old = machine.me();
+        let own = machine.membership();
         let mut membership = self.larger.clone().unwrap_or_else(|| own.clone());
         let mut me = membership.next(old.id).max(own.next(old.id));
-        let (mut round, mut model, mut is_sponsored) = (machine.round(), machine.model(), false);
-        let (mut is_model_missing, mut is_answered) = (model.is_none(), false);
+        let mut round = machine.round();
+        let mut model = machine.model();
+        let mut is_sponsored = false;
+        let mut is_model_missing = model.is_none();
+        let mut is_answered = false;
         let bootstrap = Bootstrap { context, first: FirstMarks::default() };
         for contact in self.sponsors(peers, old.id, &membership) {
             let asked = bootstrap.ask(&contact.name, &contact.address, old).await;

@@ -57,7 +57,8 @@ impl PeerPrivacy {
             None
         };
         let ledgers = Ledgers::open(folder).map_err(|error| error.to_string())?;
-        let (run, dataset) = (spec.name.clone(), spec.data.name.clone());
+        let run = spec.name.clone();
+        let dataset = spec.data.name.clone();
         Ok(Some(Self { spec: privacy.clone(), plan, sampler, run, dataset, ledgers, _lock: lock }))
     }
 

@@ -215,7 +215,8 @@ impl RoundLog {
         let models: Vec<Vec<f32>> = live.iter().map(|report| report.model.clone()).collect();
         let masses: Vec<f64> = live.iter().map(|report| report.mass.value()).collect();
         let sum = |part: fn(&Report) -> Mass| live.iter().map(|report| part(report)).sum::<Mass>().value();
-        let (mass, mass_published) = (sum(|report| report.mass), sum(|report| report.account));
+        let mass = sum(|report| report.mass);
+        let mass_published = sum(|report| report.account);
         let extreme = |start: f64, pick: fn(f64, f64) -> f64| masses.iter().copied().fold(start, pick);
         Line {
             round,

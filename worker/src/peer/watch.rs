@@ -28,7 +28,8 @@ impl Node {
         let answers: Vec<_> =
             others.iter().map(|member| (member.id, self.outbox.answered(member.id))).collect();
         for member in &others {
-            let (id, silence) = (member.id, self.outbox.silent(member.id));
+            let id = member.id;
+            let silence = self.outbox.silent(member.id);
             // Of two, each can only take the other for gone.
             let is_witnessed = others.len() < 2 || self.reachability.has_witness(id, silence, &answers);
             if let Some(suspected) = self.reachability.review(id, silence, is_witnessed) {
@@ -83,7 +84,8 @@ impl Node {
     /// Tells everybody that this member is gone: everything was handed over.
     pub(super) fn farewell(&self) {
         tracing::info!("left the run: everything was handed over");
-        let (me, mut membership) = (self.machine.me(), self.machine.membership().clone());
+        let me = self.machine.me();
+        let mut membership = self.machine.membership().clone();
         membership.evict(me);
         for to in self.others() {
             self.outbox.send(Envelope { from: me, to, body: Body::Membership(membership.clone()) });
@@ -139,7 +141,8 @@ impl Node {
     /// are told at once, so that they do not wait while a sponsor's model travels.
     pub(super) async fn follow(&mut self, from: Member, missed: u64) -> Result<(), WorkerError> {
         let is_over = self.machine.phase() == Phase::Over || self.leaving;
-        let (round, missed) = (self.machine.round(), self.context.rounds_done(missed));
+        let round = self.machine.round();
+        let missed = self.context.rounds_done(missed);
         if is_over || !self.recovery.is_left_behind(round, from.id, missed) {
             return Ok(());
         }

@@ -95,7 +95,8 @@ impl Job {
             };
             tell(Outcome::Measured { life: self.life, step: self.step, measured });
         }
-        let (life, step) = (self.life, self.step);
+        let life = self.life;
+        let step = self.step;
         let trained = self.train.map(|round| {
             if let Some(own) = &self.own {
                 return self.train_own(trainer.as_mut(), round, own);
@@ -129,12 +130,14 @@ impl Job {
             return Ok(RawChange { change: vec![0.0; model.len()], steps: 0, end: None, loss: f64::NAN });
         }
         let last_end = self.last_end.as_deref().map(Vec::as_slice);
-        let (spec, local) = (&self.context.spec, &self.context.mixing.local);
+        let spec = &self.context.spec;
+        let local = &self.context.mixing.local;
         let peer_round = PeerRound { spec, local, round, last_end };
         let job = peer_round.job(model, self.request.shift.clone());
         let LocalResult { run, loss, .. } = trainer.train(&job, &mut |_| self.go_on())?;
         let end = (local.relax != 0.0).then(|| run.end.clone());
-        let (steps, mut change) = (run.steps.into(), run.end);
+        let steps = run.steps.into();
+        let mut change = run.end;
         change.iter_mut().zip(model.iter()).for_each(|(end, z)| *end -= z);
         self.release(round, &mut change)?;
         Ok(RawChange { change, steps, end, loss })
@@ -164,7 +167,8 @@ impl Job {
         round: u64,
         request: &OwnRequest<f32>,
     ) -> Result<PeerUpdate, TrainError> {
-        let (spec, mixing) = (&self.context.spec, &self.context.mixing);
+        let spec = &self.context.spec;
+        let mixing = &self.context.mixing;
         let program = mixing.own.as_ref();
         let program = program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
         let own = OwnRound { program, request, spec, round };

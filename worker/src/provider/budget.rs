@@ -122,7 +122,9 @@ impl Budget {
         if queries <= left {
             return Ok(());
         }
-        let (used, limit, queries) = (count(used), count(*limit), count(queries));
+        let used = count(used);
+        let limit = count(*limit);
+        let queries = count(queries);
         let more = if left == 0 { String::new() } else { format!(", and {queries} more are needed") };
         Err(format!(
             "{name}: {used} of {limit} queries used{more}; the worker's owner allows for more with `queries` in \

@@ -179,12 +179,14 @@ impl Client {
             let made = made.map_err(|error| state.later(None, format!("{}: {error}", self.name)))?;
             state.runtime = Some(made);
         }
-        let (size, is_private) = (ask.shape[0], state.is_private);
+        let size = ask.shape[0];
+        let is_private = state.is_private;
         state.budget(self)?.take(size as u64, is_private).map_err(Unanswered::Refused)?;
         if let Some(rate) = self.config.per_minute {
             state.free = Instant::now() + Duration::from_secs_f64(size as f64 * 60.0 / f64::from(rate));
         }
-        let (exchange, id) = (Arc::clone(&state.exchange), ask.request_id.clone());
+        let exchange = Arc::clone(&state.exchange);
+        let id = ask.request_id.clone();
         let asked = async move { exchange.ask(ask).await };
         state.sent = state.runtime.as_ref().map(|runtime| Sent { id, answer: runtime.spawn(asked) });
         Ok(())
@@ -223,7 +225,8 @@ impl State {
 
     /// Waits a moment for what comes back; `None`: it is still under way.
     fn receive(&mut self) -> Option<Result<Reply, Lost>> {
-        let (runtime, sent) = (self.runtime.as_ref()?, self.sent.as_mut()?);
+        let runtime = self.runtime.as_ref()?;
+        let sent = self.sent.as_mut()?;
         let answer = runtime.block_on(async { timeout(MOMENT, &mut sent.answer).await }).ok()?;
         self.sent = None;
         Some(answer.unwrap_or_else(|error| Err(Lost::counted(error.to_string()))))
@@ -275,7 +278,8 @@ impl Drop for State {
 
 impl Answers for Client {
     fn serve(&self, run: &RunSpec) -> Result<(), Unanswered> {
-        let (name, data) = (&self.name, &run.data.name);
+        let name = &self.name;
+        let data = &run.data.name;
         if !self.config.data.contains(data) {
             return Err(Unanswered::Refused(format!(
                 "examples of `{data}` may not go to the provider `{name}`; the worker's owner allows for it with `data` in \

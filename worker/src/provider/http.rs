@@ -134,7 +134,8 @@ impl Http {
             // The provider had closed the connection before.
             if error.is_canceled() { unsent(&error) } else { lost(&error) }
         })?;
-        let (status, wait) = (response.status(), response.headers().get(RETRY_AFTER));
+        let status = response.status();
+        let wait = response.headers().get(RETRY_AFTER);
         let retry_after = wait.and_then(|wait| wait.to_str().ok()).and_then(read_wait);
         let body = match Limited::new(response.into_body(), most).collect().await {
             Ok(body) => body.to_bytes(),

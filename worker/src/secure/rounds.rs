@@ -108,8 +108,8 @@ impl SecureRounds {
     /// # Errors
     /// If its keys cannot be kept.
     pub fn introduce(&self, run: &RunId) -> Result<Introduction, SecureFault> {
-        let (mask_key, vouching_key) =
-            (self.folder.make_mask_key(run, self.history)?, self.folder.vouching_key()?);
+        let mask_key = self.folder.make_mask_key(run, self.history)?;
+        let vouching_key = self.folder.vouching_key()?;
         Ok(Introduction::new(run.as_str(), self.worker.as_str(), &mask_key, &vouching_key))
     }
 
@@ -164,7 +164,8 @@ impl SecureRounds {
         length: usize,
     ) -> Result<Masked, SecureFault> {
         let circle = self.circle(run, round)?;
-        let (found, expected) = (length, circle.terms().length as usize);
+        let found = length;
+        let expected = circle.terms().length as usize;
         if found != expected {
             return Err(Objection::Length { found, expected }.into());
         }

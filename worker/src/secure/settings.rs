@@ -94,7 +94,8 @@ pub(crate) fn admit(spec: &RunSpec, secure: Option<&Secure>) -> Result<(), Strin
 /// Refuses noise shares of which too few would be left without those of the workers that the owner fears.
 fn check_shares(spec: &RunSpec, Secure { least, .. }: &Secure) -> Result<(), String> {
     let shares = spec.privacy.as_ref().and_then(PrivacySpec::least_shares).map_or(0, NonZeroU64::get);
-    let (updates, feared) = (spec.least_updates(), least.saturating_sub(2));
+    let updates = spec.least_updates();
+    let feared = least.saturating_sub(2);
     if updates as u64 >= shares + feared as u64 {
         return Ok(());
     }

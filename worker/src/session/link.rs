@@ -97,7 +97,8 @@ impl Link {
                 self.arm(Timer::Heartbeat, next, out);
             }
             (Timer::Silence, State::Connected { heard, silence, .. }) => {
-                let (due, silence) = (*heard + *silence, *silence);
+                let due = *heard + *silence;
+                let silence = *silence;
                 if due <= now {
                     self.lost(&late("sign of life", silence), now, out);
                 } else {

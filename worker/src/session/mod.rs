@@ -193,7 +193,8 @@ impl Session {
                 out.push(Action::Send(Say::Decline { run, round, reason: DeclineReason::Spec, detail }));
             }
             Command::Secure(SecureRequest { run, round, .. }) if !self.masks => {
-                let (reason, detail) = (DeclineReason::Secure, NO_SECRET.to_owned());
+                let reason = DeclineReason::Secure;
+                let detail = NO_SECRET.to_owned();
                 out.push(Action::Log(Level::Warn, format!("declined round {round} of {run}: {detail}")));
                 out.push(Action::Send(Say::Decline { run, round, reason, detail }));
             }

@@ -128,7 +128,8 @@ impl Vectors {
     ) -> Result<Streaming<UploadReply>, Status> {
         let response = self.call("/starling.v1.Fleet/Upload", requests).await?;
         let decoder = ProstCodec::<UploadRequest, UploadReply>::default().decoder();
-        let (status, body) = (response.status(), response.into_body());
+        let status = response.status();
+        let body = response.into_body();
         Ok(Streaming::new_response(decoder, body, status, None, Some(MESSAGE_BYTES)))
     }
 

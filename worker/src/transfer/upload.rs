@@ -158,7 +158,8 @@ async fn reply(
 ) -> Result<UploadReply, Broken> {
     /// Time between two looks at the progress.
     const LOOK: Duration = Duration::from_millis(250);
-    let (mut seen, mut still) = (sent.load(Ordering::Relaxed), Duration::ZERO);
+    let mut seen = sent.load(Ordering::Relaxed);
+    let mut still = Duration::ZERO;
     loop {
         if let Ok(reply) = timeout(LOOK, replies.message()).await {
             return reply?.ok_or_else(|| Broken::Again("closed without a verdict".into()));

@@ -120,7 +120,8 @@ fn failed(error: impl Display) -> Failure {
 
 fn on_cpu(args: &Args, pool: &ThreadPool, case: Case) -> Result<KernelFigures, Failure> {
     let found = case.on_cpu(CHECKED).result();
-    let (length, threads) = (args.parameters.get() as usize, usize::from(args.threads));
+    let length = args.parameters.get() as usize;
+    let threads = usize::from(args.threads);
     let parts = || (0..threads).map(|thread| (length + thread) / threads);
     let mut kernels: Vec<CpuKernel> = parts().map(|part| case.on_cpu(part)).collect();
     let mut copies: Vec<[Vec<f32>; 2]> = parts().map(|part| [vec![0.0; part], numbers(part, 0)]).collect();
@@ -164,12 +165,15 @@ fn in_turns(
     mut copy: impl FnMut() -> Result<(), Failure>,
 ) -> Result<(Took, Took), Failure> {
     let timed = |work: &mut dyn FnMut() -> Result<(), Failure>| {
-        let (began, used) = (Instant::now(), processor());
+        let began = Instant::now();
+        let used = processor();
         work()?;
-        let (wall, processor) = (began.elapsed().as_secs_f64(), processor() - used);
+        let wall = began.elapsed().as_secs_f64();
+        let processor = processor() - used;
         Ok::<_, Failure>(Took { wall: wall / f64::from(calls), processor: processor / f64::from(calls) })
     };
-    let (mut kernels, mut copies) = (Vec::new(), Vec::new());
+    let mut kernels = Vec::new();
+    let mut copies = Vec::new();
     for _ in 0..=repeats {
         copies.push(timed(&mut copy)?);
         kernels.push(timed(&mut kernel)?);
@@ -183,7 +187,8 @@ fn report(args: &Args, device: &str, all: &[KernelFigures]) -> Result<(), Failur
     let rate = |bytes: f64, took: &Took| bytes * parameters as f64 / took.wall / 1e9;
     let mut rows = Vec::new();
     for KernelFigures { case, error, from_cpu, kernel, copy } in all {
-        let (ours, copied) = (rate(case.bytes(), kernel), rate(8.0, copy));
+        let ours = rate(case.bytes(), kernel);
+        let copied = rate(8.0, copy);
         if args.json {
             output::line(json!({
                 "kernel": case.name(),

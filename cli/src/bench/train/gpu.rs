@@ -19,7 +19,8 @@ pub(super) fn measure(args: &Args) -> Result<(), Failure> {
         for ((batch, precision), clients) in
             rows_of.flat_map(|row| args.clients.iter().map(move |clients| (row, *clients)))
         {
-            let (device, precision) = (args.device.to_string(), precision.to_string());
+            let device = args.device.to_string();
+            let precision = precision.to_string();
             let case = Case { batch, threads: clients, device, precision, ..model.clone() };
             if let (None, Some(python)) = (&torch, &python) {
                 torch = Some(Peer::torch(&case, python)?);
@@ -99,7 +100,9 @@ fn print_gpu(rows: &[GpuRow]) -> String {
             format!("{:.3}", row.ours.median()),
         ];
         if let Some([eager, graph]) = &row.torch {
-            let (mine, eager, graph) = (row.ours.median(), eager.median(), graph.median());
+            let mine = row.ours.median();
+            let eager = eager.median();
+            let graph = graph.median();
             let numbers = [format!("{eager:.3}"), format!("{graph:.3}")];
             cells.extend(numbers);
             cells.extend([format!("{:.2}", mine / eager), format!("{:.2}", mine / graph)]);

@@ -131,7 +131,8 @@ impl Row {
         // The first steps warm caches and allocators, and say how many fit a block.
         let first = ours.steps(2)?.median();
         torch.as_mut().map(|torch| torch.steps(2)).transpose()?;
-        let (mut mine, mut theirs) = (Measured::default(), Measured::default());
+        let mut mine = Measured::default();
+        let mut theirs = Measured::default();
         let block = ((seconds * 1e3 / first / BLOCKS as f64).round() as usize).clamp(1, 2_000);
         for _ in 0..BLOCKS {
             mine.add(ours.steps(block)?);

@@ -20,7 +20,8 @@ pub(super) fn serve(text: &str) -> Result<(), Failure> {
     let case: Case =
         serde_json::from_str(text).map_err(|error| Failure::usage(format!("--serve: {error}")))?;
     let wrong = |error: UnknownPlacement| Failure::usage(format!("--serve: {error}"));
-    let (choice, precision) = (case.device.parse().map_err(wrong)?, case.precision.parse().map_err(wrong)?);
+    let choice = case.device.parse().map_err(wrong)?;
+    let precision = case.precision.parse().map_err(wrong)?;
     let placement = Placement::open(choice, precision).map_err(Failure::internal)?;
     let model = Model::new(&case.spec, &case.info)
         .map_err(|error| Failure::usage(error.to_string()))?
@@ -39,7 +40,8 @@ pub(super) fn serve(text: &str) -> Result<(), Failure> {
     output::line(json!({ "version": env!("CARGO_PKG_VERSION"), "parameters": model.parameters() }))?;
     for line in std::io::stdin().lock().lines() {
         let steps = number(line)?;
-        let (mut walls, mut loss) = (Vec::with_capacity(steps), 0.0);
+        let mut walls = Vec::with_capacity(steps);
+        let mut loss = 0.0;
         let used = processor_ms();
         for _ in 0..steps {
             let began = Instant::now();
@@ -61,7 +63,8 @@ pub(super) fn serve(text: &str) -> Result<(), Failure> {
 /// Blocks of steps on a GPU, by `threads` clients side by side, each with weights up and down once a block;
 /// each step is said to take its share.
 fn serve_gpu(case: &Case, model: &Model) -> Result<(), Failure> {
-    let (batch, clients) = (usize::from(case.batch), usize::from(case.threads));
+    let batch = usize::from(case.batch);
+    let clients = usize::from(case.threads);
     let examples = Dataset::of_noise(&case.info, batch);
     let indices: Vec<usize> = (0..batch).collect();
     let plan = LocalPlan::default();

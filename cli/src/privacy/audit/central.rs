@@ -83,7 +83,8 @@ impl Target for Rounds {
     }
 
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, Failure> {
-        let (q, z) = (self.args.sampling_rate.get(), self.args.noise_multiplier.get());
+        let q = self.args.sampling_rate.get();
+        let z = self.args.noise_multiplier.get();
         let unit = self.sums.grid.quantum() / self.sums.grid.norm();
         let key = self.args.key(number);
         let mut score = 0.0;
@@ -144,7 +145,8 @@ fn participating(participation: Participation, round: usize) -> bool {
 impl Target for Correlated {
     fn ledger(&self) -> Result<Ledger, Failure> {
         let mut ledger = Ledger::new(Unit::Client, Adjacency::ZeroOut);
-        let (noise_multiplier, strategy) = (self.args.noise_multiplier, self.strategy.clone());
+        let noise_multiplier = self.args.noise_multiplier;
+        let strategy = self.strategy.clone();
         let mechanism = Mechanism::Correlated { noise_multiplier, strategy };
         let event = Event { mechanism, sampling: Sampling::Everyone, count: NonZeroU64::MIN };
         ledger.record(event).map_err(Failure::usage)?;
@@ -153,8 +155,10 @@ impl Target for Correlated {
 
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, Failure> {
         let unit = self.sums.grid.quantum() / self.sums.grid.norm();
-        let (key, mut state) = (self.args.key(number), self.noise.start(LENGTH));
-        let (mut seen, mut score) = (Vec::new(), 0.0);
+        let key = self.args.key(number);
+        let mut state = self.noise.start(LENGTH);
+        let mut seen = Vec::new();
+        let mut score = 0.0;
         for (round, weight) in self.pattern.iter().enumerate() {
             let mut sum = self.sums.bystanders.clone();
             if canary && participating(self.participation, round) {

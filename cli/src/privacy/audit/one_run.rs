@@ -44,7 +44,8 @@ struct Canaries {
 
 impl Canaries {
     fn throw(args: &Args, release: &ReleaseKey) -> Self {
-        let (mut coins, mut labels) = (release.stream(0, 0), release.stream(1, 0));
+        let mut coins = release.stream(0, 0);
+        let mut labels = release.stream(1, 0);
         let count = args.canaries as usize;
         Self {
             included: (0..count).map(|_| coins.next_u64() & 1 == 1).collect(),
@@ -65,7 +66,8 @@ impl Canaries {
         let there = self.included.iter().enumerate().filter(|(_, included)| **included);
         let canaries = there.map(|(at, _)| (HONEST + at, canary, self.labels[at]));
         let honest = self.honest.iter().enumerate().map(|(at, label)| (at, 1.0, *label));
-        let (mut values, mut labels) = (Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut labels = Vec::new();
         for (feature, value, label) in honest.chain(canaries) {
             let mut record = vec![0.0; self.dimension()];
             record[feature] = value;
@@ -80,7 +82,8 @@ impl Canaries {
     /// class and raises those for its own.
     fn scores(&self, weights: impl Fn(usize, usize) -> f64) -> Vec<f64> {
         let score = |(at, label): (usize, &u32)| {
-            let (own, other) = (*label as usize, 1 - *label as usize);
+            let own = *label as usize;
+            let other = 1 - *label as usize;
             weights(own, HONEST + at) - weights(other, HONEST + at)
         };
         self.labels.iter().enumerate().map(score).collect()

@@ -100,7 +100,8 @@ impl Steps {
         let source = Source::Digits { train: 10, test: 10, seed: args.seed };
         let all = source.load(Split::Train, 80).map_err(Failure::internal)?;
         let model = Model::new(&proto::spec::ModelSpec::Linear {}, all.info()).map_err(Failure::internal)?;
-        let (weights, mut gradient) = (model.initial(0), vec![0.0; model.parameters()]);
+        let weights = model.initial(0);
+        let mut gradient = vec![0.0; model.parameters()];
         let batch = |record: usize| all.batch(&[record], None);
         let whole =
             model.clipped_gradient(&weights, &batch(0), 1e9, &mut gradient).map_err(Failure::internal)?;
@@ -119,21 +120,25 @@ impl Steps {
         let (longer, noise) = args.actual()?;
         let claimed = spec(args, &rest, norm, args.noise_multiplier.get())?;
         let actual = spec(args, &rest, norm * longer, noise.get())?;
-        let (claimed, actual) = (plan(&claimed, weights.len())?, plan(&actual, weights.len())?);
+        let claimed = plan(&claimed, weights.len())?;
+        let actual = plan(&actual, weights.len())?;
         let data = [all.subset(&[0, 1]), all.subset(&[1])];
         Ok(Self { args: args.clone(), claimed, actual, model, weights, data, direction, norm, other })
     }
 
     /// ln of the density of what is seen if the canary is there, over that if not: who is drawn is not known.
     fn evidence(&self, x: f64) -> f64 {
-        let (q, z) = (self.args.sampling_rate.get(), self.args.noise_multiplier.get());
+        let q = self.args.sampling_rate.get();
+        let z = self.args.noise_multiplier.get();
         let at = |mean: f64| -0.5 * ((x - mean) / z).powi(2);
         let mixture = |shift: f64| {
-            let (one, two) = (at(shift + self.other), at(shift));
+            let one = at(shift + self.other);
+            let two = at(shift);
             let most = one.max(two);
             most + (q * (one - most).exp() + (1.0 - q) * (two - most).exp()).ln()
         };
-        let (there, away) = (mixture(1.0), mixture(0.0));
+        let there = mixture(1.0);
+        let away = mixture(0.0);
         let most = there.max(away);
         most + (q * (there - most).exp() + (1.0 - q) * (away - most).exp()).ln() - away
     }
@@ -206,7 +211,8 @@ impl Target for Shared {
     }
 
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, Failure> {
-        let (state, key) = (self.actual.start().map_err(Failure::internal)?, self.args.key(number));
+        let state = self.actual.start().map_err(Failure::internal)?;
+        let key = self.args.key(number);
         let mut score = 0.0;
         for round in 0..u64::from(self.args.rounds) {
             let rotation = self.spec.rotation(round);

@@ -170,7 +170,8 @@ fn rounds(journal: &Journal, run: &str) -> u64 {
 /// ε of the first rounds of a run, by how many they are: of all that was released in them, also of a round that
 /// was done again.
 fn costs(journal: &Journal, run: &str, delta: f64) -> Result<Vec<f64>, Failure> {
-    let (unit, adjacency) = (journal.ledger().unit(), journal.ledger().adjacency());
+    let unit = journal.ledger().unit();
+    let adjacency = journal.ledger().adjacency();
     let of = |count: u64| {
         let mut ledger = Ledger::new(unit, adjacency);
         for (_, event) in releases(journal, run).filter(|(round, _)| *round <= count) {

@@ -13,7 +13,8 @@ const NAMED: usize = 24;
 
 /// Draws titled matrices of ε side by side, in shades up to `most`.
 pub(super) fn svg(matrices: &[(String, &[Vec<Option<f64>>])], most: f64) -> String {
-    let (panel, height) = (SIDE + 2.0 * MARGIN, SIDE + 2.0 * MARGIN + 20.0);
+    let panel = SIDE + 2.0 * MARGIN;
+    let height = SIDE + 2.0 * MARGIN + 20.0;
     let width = panel * matrices.len() as f64;
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
@@ -31,7 +32,8 @@ pub(super) fn svg(matrices: &[(String, &[Vec<Option<f64>>])], most: f64) -> Stri
 
 fn draw(out: &mut String, title: &str, rows: &[Vec<Option<f64>>], most: f64) {
     let title = title.replace('&', "&amp;").replace('<', "&lt;");
-    let (middle, cell) = (MARGIN + SIDE / 2.0, SIDE / rows.len().max(1) as f64);
+    let middle = MARGIN + SIDE / 2.0;
+    let cell = SIDE / rows.len().max(1) as f64;
     let text = |x: f64, y: f64, size: f64, words: &str| {
         format!(
             "<text x=\"{x:.1}\" y=\"{y:.1}\" font-size=\"{size:.0}\" text-anchor=\"middle\">{words}</text>\n"
@@ -63,7 +65,8 @@ fn draw(out: &mut String, title: &str, rows: &[Vec<Option<f64>>], most: f64) {
             );
             if let Some(epsilon) = epsilon.filter(|_| rows.len() <= NUMBERED) {
                 let ink = if share > Some(0.55) { "white" } else { "#3c4048" };
-                let (x, y) = (x + cell / 2.0, y + cell / 2.0 + 4.0);
+                let x = x + cell / 2.0;
+                let y = y + cell / 2.0 + 4.0;
                 let _ = writeln!(
                     out,
                     "<text x=\"{x:.1}\" y=\"{y:.1}\" font-size=\"11\" text-anchor=\"middle\" \

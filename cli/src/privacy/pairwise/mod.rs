@@ -159,7 +159,8 @@ struct Learned {
 
 impl Learned {
     fn json(&self, drawing: Option<&Path>) -> Value {
-        let (rounds, proved) = (self.spec.rounds, &self.proved);
+        let rounds = self.spec.rounds;
+        let proved = &self.proved;
         let linear = self.linear.as_ref().map(|linear| {
             json!({"epsilon": linear.0, "most": linear.most(), "mean": linear.mean(), "proved": rounds == 1})
         });

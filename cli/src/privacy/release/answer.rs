@@ -63,7 +63,8 @@ fn found(counts: &[i64], quantiles: &[Probability], up_to: f64) -> Vec<Option<f6
         Some(*most)
     });
     let below: Vec<i64> = running.collect();
-    let (all, width) = (below.last().copied().unwrap_or(0), up_to / counts.len().max(1) as f64);
+    let all = below.last().copied().unwrap_or(0);
+    let width = up_to / counts.len().max(1) as f64;
     let at = |p: &Probability| {
         let wanted = p.get() * all as f64;
         let bin = below.iter().position(|below| *below as f64 >= wanted)?;

@@ -70,13 +70,15 @@ impl About {
 }
 
 fn batches(data: &Dataset) -> impl Iterator<Item = Vec<usize>> {
-    let (all, parts) = (data.len(), data.len().div_ceil(BATCH));
+    let all = data.len();
+    let parts = data.len().div_ceil(BATCH);
     (0..parts).map(move |part| (part * BATCH..((part + 1) * BATCH).min(all)).collect())
 }
 
 /// Norms of the gradients of single records.
 fn norms(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f64>, Failure> {
-    let (mut all, mut sum) = (Vec::with_capacity(data.len()), vec![0.0; w.len()]);
+    let mut all = Vec::with_capacity(data.len());
+    let mut sum = vec![0.0; w.len()];
     for records in batches(data) {
         let batch = data.batch(&records, None);
         all.extend(model.clipped_gradient(w, &batch, 1.0, &mut sum).map_err(Failure::usage)?.norms);
@@ -86,7 +88,8 @@ fn norms(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f64>, Failure> 
 
 /// Share of right predictions and mean loss of each record.
 fn scores(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<(f64, f64)>, Failure> {
-    let (classes, mut all) = (classes(data.info()), Vec::with_capacity(data.len()));
+    let classes = classes(data.info());
+    let mut all = Vec::with_capacity(data.len());
     for records in batches(data) {
         let batch = data.batch(&records, None);
         let logits = model.logits(w, &batch).map_err(Failure::usage)?;

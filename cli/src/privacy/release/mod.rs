@@ -102,7 +102,9 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         let exact = measure::of(&asked, &source)?;
         ledgers.admit(&payment(args, &dataset, &ledgers, &asked.question, exact.len())?).map_err(refused)?;
         let values = draw::noised(&exact, &asked.question, args.deviation)?;
-        let (name, question, deviation) = (args.name.clone(), asked.question.clone(), args.deviation);
+        let name = args.name.clone();
+        let question = asked.question.clone();
+        let deviation = args.deviation;
         let drawn = Drawn { dataset: dataset.clone(), name, question, deviation, values };
         drawn.keep(&file)?;
         drawn

@@ -105,7 +105,8 @@ impl Asked {
                 if !rising {
                     return Err(Failure::usage("`--quantiles`: expected rising numbers"));
                 }
-                let (quantiles, up_to) = (self.quantiles.clone(), bound()?);
+                let quantiles = self.quantiles.clone();
+                let up_to = bound()?;
                 Question::Quantiles { of: self.of, model, quantiles, up_to, bins: self.bins }
             }
             What::Metrics => Question::Metrics { model, up_to: bound()? },

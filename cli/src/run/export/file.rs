@@ -93,7 +93,8 @@ pub(super) fn constants<'a>(header: &ExportHeader, values: &'a [f32]) -> Result<
     let constants = parts(header).file.constants;
     let length = |of: &[Constant]| of.iter().map(Constant::bytes).sum::<Result<usize, ModelError>>();
     let (wide, narrow) = split(&constants);
-    let (wide, narrow) = (length(wide)?, length(narrow)?);
+    let wide = length(wide)?;
+    let narrow = length(narrow)?;
     let all: &[u8] = bytemuck::cast_slice(values);
     let lost =
         || ModelError::Length { got: values.len() as u64, expected: (wide + narrow).div_ceil(4) as u64 };

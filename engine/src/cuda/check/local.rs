@@ -74,7 +74,8 @@ impl Setting {
     /// Runs on the CPU: gives the end, the last loss and what is carried.
     fn walk(&self, plan: &LocalPlan, size: StepSize) -> Result<(Vec<f32>, f64, Vec<Vector>), EngineError> {
         let mut local_steps = LocalSteps::new(&self.start, plan, size);
-        let (mut rng, mut loss) = (stream("check", &[]), 0.0);
+        let mut rng = stream("check", &[]);
+        let mut loss = 0.0;
         for indices in BATCHES {
             let batch = self.examples.batch(indices, Some(&mut rng));
             loss = local_steps.step(|w, grad| self.cpu.gradient(w, &batch, grad))?.loss;
@@ -84,7 +85,8 @@ impl Setting {
     }
 
     fn run(&self, plan: &LocalPlan, size: StepSize, eager: bool) -> Result<DeviceRun, EngineError> {
-        let (mut batches, mut rng) = (Batches::default(), stream("check", &[]));
+        let mut batches = Batches::default();
+        let mut rng = stream("check", &[]);
         for indices in BATCHES {
             batches.push(&self.examples, indices, Some(&mut rng));
         }

@@ -48,8 +48,10 @@ fn batch(info: &DataInfo, size: usize) -> Batch {
 /// Errors of loss (and hits), gradient and logits; the largest.
 fn worst(cpu: &Model, gpu: &Model, batch: &Batch) -> Result<f64, EngineError> {
     let w = cpu.initial(9);
-    let (mut want, mut got) = (vec![0.0; w.len()], vec![f32::NAN; w.len()]);
-    let (outcome, theirs) = (cpu.gradient(&w, batch, &mut want)?, gpu.gradient(&w, batch, &mut got)?);
+    let mut want = vec![0.0; w.len()];
+    let mut got = vec![f32::NAN; w.len()];
+    let outcome = cpu.gradient(&w, batch, &mut want)?;
+    let theirs = gpu.gradient(&w, batch, &mut got)?;
     if outcome.predictions != theirs.predictions {
         return Err(EngineError::Device("other predictions".into()));
     }

@@ -90,7 +90,8 @@ impl Operation for Attention {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let s = Sizes::new(inputs[0], self.heads)?;
         let x = inputs[0].array()?;
-        let (lane, row) = (x.lane(), 3 * s.width);
+        let lane = x.lane();
+        let row = 3 * s.width;
         let y = lane.scratch::<f32>(s.batch * s.length * s.width)?;
         let weights = lane.scratch::<f32>(s.batch * s.heads * s.length * s.length)?;
         let [q, k, v] = [0, s.width, 2 * s.width].map(|at| side(x, at, row));
@@ -105,8 +106,10 @@ impl Operation for Attention {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let s = Sizes::new(&inputs[0], self.heads)?;
         let Some(weights) = &self.weights else { bail!("attention: backward before forward") };
-        let (x, dx) = (inputs[0].array()?, gradient_of(&inputs[0])?);
-        let (lane, row) = (x.lane(), 3 * s.width);
+        let x = inputs[0].array()?;
+        let dx = gradient_of(&inputs[0])?;
+        let lane = x.lane();
+        let row = 3 * s.width;
         let [q, k, v] = [0, s.width, 2 * s.width].map(|at| side(x, at, row));
         let [dq, dk, dv] = [0, s.width, 2 * s.width].map(|at| side(&dx, at, row));
         let dy = side(gradient.array()?, 0, s.width);

@@ -38,7 +38,8 @@ struct Layout {
 
 impl Layout {
     fn new(g: &Geometry, precision: Precision) -> Self {
-        let (patch, places) = (g.patch(), g.batch * g.places());
+        let patch = g.patch();
+        let places = g.batch * g.places();
         // Sums over rows of odd length are slow on matrix units.
         let padded = if precision == Precision::F32 { patch } else { patch.next_multiple_of(ALIGNED) };
         Self { patch, padded, places }
@@ -84,7 +85,8 @@ impl Conv {
             w = widened(lane, &w, g.filters, patch, depth)?;
         }
         let y = lane.scratch::<f32>(g.filters * places)?;
-        let (left, right) = (Factor::rows(&w, depth), Factor::rows(&windows, places));
+        let left = Factor::rows(&w, depth);
+        let right = Factor::rows(&windows, places);
         lane.product([g.filters, places, depth], left, right, Factor::rows(&y, places), false)?;
         self.windows = weight.tracked().then(|| windows.clone());
         Ok(y)
@@ -113,13 +115,15 @@ impl Conv {
     fn filters_back(&self, g: &Geometry, dy: &Array, windows: &Array, dw: &Array) -> Result<()> {
         let lane = dy.lane();
         let Layout { patch, padded, places } = Layout::new(g, lane.precision());
-        let (left, right) = (Factor::rows(dy, places), Factor::columns(windows, places));
+        let left = Factor::rows(dy, places);
+        let right = Factor::columns(windows, places);
         let width = if self.is_product() { patch } else { padded };
         let parts = parts_of(places, g.filters * width);
         if parts == 1 {
             return lane.product([g.filters, patch, places], left, right, Factor::rows(dw, patch), false);
         }
-        let (depth, size) = (places / parts, g.filters * width);
+        let depth = places / parts;
+        let size = g.filters * width;
         let partial = lane.scratch::<f32>(parts * size)?;
         let to = Factor::rows(&partial, width);
         let batch = StridedBatch { count: parts, apart: [depth, depth, size] };
@@ -130,9 +134,11 @@ impl Conv {
 
     /// The gradient of the input from that of its windows.
     fn collect(&self, g: &Geometry, weight: &Array, dy: &Array, x: &Tensor) -> Result<Array> {
-        let (lane, n) = (dy.lane(), g.batch * g.places());
+        let lane = dy.lane();
+        let n = g.batch * g.places();
         let dx = gradient_of(x)?;
-        let (left, right) = (Factor::columns(weight, g.patch()), Factor::rows(dy, n));
+        let left = Factor::columns(weight, g.patch());
+        let right = Factor::rows(dy, n);
         let product =
             |to: &Array| lane.product([g.patch(), n, g.filters], left, right, Factor::rows(to, n), false);
         if self.is_product() {
@@ -144,11 +150,13 @@ impl Conv {
         let windows = if narrow { lane.scratch::<u16>(length)? } else { lane.scratch::<f32>(length)? };
         product(&windows)?;
         let Window { side, stride, padding } = g.window;
-        let (kernel, threads) = (planes_kernel(side, narrow), g.height * g.columns / 4);
+        let kernel = planes_kernel(side, narrow);
+        let threads = g.height * g.columns / 4;
         // A line of windows is at most as much shorter than one of pixels as the window is wide.
         let fits = stride == 1 && g.columns.is_multiple_of(4) && (1..=THREADS).contains(&threads);
         if let (Some(kernel), true) = (kernel, fits && g.width < g.columns + side) {
-            let (planes, own) = (g.channels * g.batch, THREADS / threads);
+            let planes = g.channels * g.batch;
+            let own = THREADS / threads;
             let shape = args![g.batch, g.height, g.width, g.rows, g.columns, padding];
             let arguments = [args![&windows, &dx, planes, own].as_slice(), shape].concat();
             lane.grid(kernel, planes.div_ceil(own), 1, &arguments)?;
@@ -200,7 +208,8 @@ fn sizes(g: &Geometry) -> [Arg; 8] {
 
 impl Operation for Conv {
     fn forward(&mut self, operands: &[&Tensor]) -> Result<Tensor> {
-        let (x, weight) = (operands[0], operands[1]);
+        let x = operands[0];
+        let weight = operands[1];
         let g = Geometry::new(self.window, x, weight)?;
         let y = self.product(&g, x, weight)?;
         let inner = g.batch * g.places();
@@ -214,7 +223,8 @@ impl Operation for Conv {
         result: &Tensor,
         gradient: Tensor,
     ) -> Result<Vec<Option<Tensor>>> {
-        let (x, weight) = (&operands[0], &operands[1]);
+        let x = &operands[0];
+        let weight = &operands[1];
         let g = Geometry::new(self.window, x, weight)?;
         let rectified = if self.relu { Some(result.array()?) } else { None };
         let (wide, dy) = slopes(gradient.array()?, rectified)?;
@@ -248,16 +258,21 @@ impl Pooled {
 
 impl Operation for Pooled {
     fn forward(&mut self, operands: &[&Tensor]) -> Result<Tensor> {
-        let (x, weight) = (operands[0], operands[1]);
+        let x = operands[0];
+        let weight = operands[1];
         let g = Geometry::new(self.conv.window, x, weight)?;
-        let (side, rows, columns) = (self.side, g.rows / self.side, g.columns / self.side);
+        let side = self.side;
+        let rows = g.rows / self.side;
+        let columns = g.columns / self.side;
         if rows == 0 || columns == 0 {
             bail!("a {side}×{side} window does not fit an image of {}×{}", g.rows, g.columns);
         }
         let from = self.conv.product(&g, x, weight)?;
-        let (lane, n) = (from.lane(), g.filters * g.batch * rows * columns);
+        let lane = from.lane();
+        let n = g.filters * g.batch * rows * columns;
         let bias = operands.get(2).map(|bias| bias.array()).transpose()?;
-        let (y, chosen) = (lane.scratch::<f32>(n)?, lane.scratch::<u8>(n)?);
+        let y = lane.scratch::<f32>(n)?;
+        let chosen = lane.scratch::<u8>(n)?;
         let sizes = args![&from, bias, &y, &chosen, n, g.batch, g.rows, g.columns, rows, columns, side];
         lane.each("relu_pool", n, sizes)?;
         self.chosen = Some(chosen);
@@ -265,9 +280,12 @@ impl Operation for Pooled {
     }
 
     fn backward(&self, operands: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
-        let (x, weight) = (&operands[0], &operands[1]);
+        let x = &operands[0];
+        let weight = &operands[1];
         let g = Geometry::new(self.conv.window, x, weight)?;
-        let (side, rows, columns) = (self.side, g.rows / self.side, g.columns / self.side);
+        let side = self.side;
+        let rows = g.rows / self.side;
+        let columns = g.columns / self.side;
         let Some(chosen) = &self.chosen else { bail!("maximum: backward before forward") };
         let lane = chosen.lane();
         let n = g.filters * g.batch * g.places();
@@ -278,7 +296,8 @@ impl Operation for Pooled {
         let windows = g.batch * g.rows.div_ceil(side) * g.columns.div_ceil(side);
         let parts = (windows / WINDOWS).clamp(1, 64);
         let partial = lane.scratch::<f32>(g.filters * parts)?;
-        let (from, shape) = (gradient.array()?, [g.batch, g.rows, g.columns, rows, columns, side]);
+        let from = gradient.array()?;
+        let shape = [g.batch, g.rows, g.columns, rows, columns, side];
         let arguments = [args![from, chosen, &dy, &partial].as_slice(), &shape.map(Arg::from)].concat();
         lane.grid(kernel, parts, g.filters, &arguments)?;
         drop(gradient);

@@ -32,7 +32,8 @@ pub(crate) struct Sum {
 
 impl Operation for Sum {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        let (a, b) = (inputs[0], inputs[1]);
+        let a = inputs[0];
+        let b = inputs[1];
         if !a.shape().ends_with(b.shape()) {
             bail!("sum: {:?} does not end in {:?}", a.shape(), b.shape());
         }
@@ -40,7 +41,8 @@ impl Operation for Sum {
     }
 
     fn backward(&self, inputs: &[Tensor], result: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
-        let (a, b) = (&inputs[0], &inputs[1]);
+        let a = &inputs[0];
+        let b = &inputs[1];
         let rectified = if self.relu { Some(result.array()?) } else { None };
         let da = match rectified {
             Some(_) => Tensor::device(slopes(gradient.array()?, rectified)?.0, a.shape()),

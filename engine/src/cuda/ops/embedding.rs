@@ -34,8 +34,10 @@ impl Operation for Embedding {
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let [n, width] = inputs[0].dims()?;
-        let (d, count) = (gradient_of(&inputs[0])?, self.rows.len());
-        let (lane, parts) = (d.lane(), (count / 64).clamp(1, 32));
+        let d = gradient_of(&inputs[0])?;
+        let count = self.rows.len();
+        let lane = d.lane();
+        let parts = (count / 64).clamp(1, 32);
         let dy = gradient.array()?;
         if parts == 1 {
             lane.grid("embedding_back", n, 1, args![dy, &self.rows, &d, count, width])?;

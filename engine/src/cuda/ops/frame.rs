@@ -22,7 +22,8 @@ impl Operation for Frame {
         let [images, up, down, left, right] = inputs else { bail!("frame: five operands") };
         let [batch, height, width, _] = images.dims()?;
         let x = images.array()?;
-        let (n, y) = (x.len(), x.lane().scratch::<f32>(x.len())?);
+        let n = x.len();
+        let y = x.lane().scratch::<f32>(x.len())?;
         let parts = args![x, up.array()?, down.array()?, left.array()?, right.array()?, &y];
         let sizes = args![n, batch, height, width, self.padding];
         x.lane().each("frame", n, &[parts.as_slice(), sizes.as_slice()].concat())?;
@@ -31,7 +32,8 @@ impl Operation for Frame {
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let [batch, height, width, _] = inputs[0].dims()?;
-        let (p, dy) = (self.padding, gradient.array()?.clone());
+        let p = self.padding;
+        let dy = gradient.array()?.clone();
         let inner = height - 2 * p;
         let corners =
             [[0, 0, p, width], [height - p, 0, p, width], [p, 0, inner, p], [p, width - p, inner, p]];

@@ -22,7 +22,8 @@ impl Linear {
 
 impl Operation for Linear {
     fn forward(&mut self, operands: &[&Tensor]) -> Result<Tensor> {
-        let (x, weight) = (operands[0], operands[1]);
+        let x = operands[0];
+        let weight = operands[1];
         let [outputs, inputs] = weight.dims()?;
         let mut shape = x.shape().to_vec();
         match shape.last_mut() {
@@ -30,9 +31,11 @@ impl Operation for Linear {
             _ => bail!("linear: input {:?} does not end in {inputs}", x.shape()),
         }
         let rows = x.len() / inputs;
-        let (x, w) = (factor(x.array()?)?, factor(weight.array()?)?);
+        let x = factor(x.array()?)?;
+        let w = factor(weight.array()?)?;
         let y = x.lane().scratch::<f32>(rows * outputs)?;
-        let (left, right) = (Factor::rows(&x, inputs), Factor::columns(&w, inputs));
+        let left = Factor::rows(&x, inputs);
+        let right = Factor::columns(&w, inputs);
         x.lane().product([rows, outputs, inputs], left, right, Factor::rows(&y, outputs), false)?;
         // A rectified result goes to another layer.
         let narrow = if self.relu { twin(x.lane(), y.len())? } else { None };
@@ -47,7 +50,8 @@ impl Operation for Linear {
         result: &Tensor,
         gradient: Tensor,
     ) -> Result<Vec<Option<Tensor>>> {
-        let (x, weight) = (&operands[0], &operands[1]);
+        let x = &operands[0];
+        let weight = &operands[1];
         let [outputs, inputs] = weight.dims()?;
         let rows = x.len() / inputs;
         let rectified = if self.relu { Some(result.array()?) } else { None };
@@ -59,12 +63,14 @@ impl Operation for Linear {
         if x.tracked() {
             let dx = gradient_of(x)?;
             let w = factor(weight.array()?)?;
-            let (left, right) = (Factor::rows(&dy, outputs), Factor::rows(&w, inputs));
+            let left = Factor::rows(&dy, outputs);
+            let right = Factor::rows(&w, inputs);
             lane.product([rows, inputs, outputs], left, right, Factor::rows(&dx, inputs), false)?;
             gradients[0] = Some(Tensor::device(dx, x.shape()));
         }
         let dw = gradient_of(weight)?;
-        let (left, right) = (Factor::columns(&dy, outputs), Factor::rows(kept, inputs));
+        let left = Factor::columns(&dy, outputs);
+        let right = Factor::rows(kept, inputs);
         lane.product([outputs, inputs, rows], left, right, Factor::rows(&dw, inputs), false)?;
         gradients.push(Some(Tensor::device(dw, weight.shape())));
         if let Some(bias) = operands.get(2) {

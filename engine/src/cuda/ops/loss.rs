@@ -25,10 +25,12 @@ pub(in crate::cuda) fn cross_entropy(
     scale: Option<f32>,
 ) -> Result<Option<Tensor>> {
     let from = logits.array()?;
-    let (lane, rows) = (from.lane(), labels.len());
+    let lane = from.lane();
+    let rows = labels.len();
     let classes = from.len() / rows.max(1);
     let slope = scale.map(|_| lane.scratch::<f32>(from.len())).transpose()?;
-    let (losses, hits) = (lane.scratch::<f64>(rows)?, lane.scratch::<u32>(rows)?);
+    let losses = lane.scratch::<f64>(rows)?;
+    let hits = lane.scratch::<u32>(rows)?;
     let places = args![from, labels, slope.as_ref(), &losses, &hits, rows, classes, scale.unwrap_or(0.0)];
     lane.grid("cross_entropy", rows.div_ceil(THREADS / 32), 1, places)?;
     if let Some(to) = tallies {

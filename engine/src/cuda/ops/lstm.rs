@@ -26,7 +26,8 @@ impl Operation for Recurrence {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [projected, weight, bias] = inputs else { bail!("recurrence: three operands") };
         let [b, t, h] = sizes(projected, weight)?;
-        let (x, w) = (projected.array()?, weight.array()?);
+        let x = projected.array()?;
+        let w = weight.array()?;
         let lane = x.lane();
         let gates = lane.scratch::<f32>(x.len())?;
         lane.each("bias_act", x.len(), args![x, &gates, None, bias.array()?, x.len(), 1, 4 * h, false])?;
@@ -47,7 +48,8 @@ impl Operation for Recurrence {
         let [projected, weight, bias] = inputs else { bail!("recurrence: three operands") };
         let [b, t, h] = sizes(projected, weight)?;
         let Some((gates, cells)) = &self.memory else { bail!("recurrence: backward before forward") };
-        let (w, above) = (weight.array()?, gradient.array()?);
+        let w = weight.array()?;
+        let above = gradient.array()?;
         let lane = w.lane();
         let slopes = gradient_of(projected)?;
         let [next, carried] = [lane.scratch::<f32>(b * h)?, lane.scratch::<f32>(b * h)?];
@@ -62,8 +64,10 @@ impl Operation for Recurrence {
         let late = lane.scratch::<f32>(b * t * h)?;
         lane.each("lstm_late", late.len(), args![result.array()?, &late, late.len(), t, h])?;
         let [dw, db] = [gradient_of(weight)?, gradient_of(bias)?];
-        let (left, right) = (factor(&slopes)?, factor(&late)?);
-        let (left, right) = (Factor::columns(&left, 4 * h), Factor::rows(&right, h));
+        let left = factor(&slopes)?;
+        let right = factor(&late)?;
+        let left = Factor::columns(&left, 4 * h);
+        let right = Factor::rows(&right, h);
         lane.product([4 * h, h, b * t], left, right, Factor::rows(&dw, h), false)?;
         sum_columns(lane, &slopes, &db, b * t, 4 * h)?;
         Ok(vec![

@@ -27,7 +27,8 @@ impl Operation for GroupNorm {
         if !c.is_multiple_of(self.groups) {
             bail!("{c} channels do not divide into {} groups", self.groups);
         }
-        let (shape, inner) = (x.shape(), height * width);
+        let shape = x.shape();
+        let inner = height * width;
         let x = x.array()?;
         let lane = x.lane();
         let mean = lane.scratch::<f32>(batch * self.groups)?;
@@ -62,8 +63,10 @@ impl Operation for GroupNorm {
         let [input, weight, bias] = inputs else { bail!("group norm: three operands") };
         let Some((mean, inverse)) = &self.statistics else { bail!("group norm: backward before forward") };
         let [batch, height, width, c] = input.dims()?;
-        let (groups, inner) = (self.groups, height * width);
-        let (x, dy) = (input.array()?, gradient.array()?);
+        let groups = self.groups;
+        let inner = height * width;
+        let x = input.array()?;
+        let dy = gradient.array()?;
         let y = if self.relu { Some(result.array()?) } else { None };
         let lane = x.lane();
         let [plain, scaled] = [lane.scratch::<f32>(c * batch)?, lane.scratch::<f32>(c * batch)?];
@@ -100,8 +103,11 @@ pub(crate) struct LayerNorm {
 impl Operation for LayerNorm {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [input, weight, bias] = inputs else { bail!("layer norm: three operands") };
-        let (x, width) = (input.array()?, weight.len());
-        let (lane, rows, lanes) = (x.lane(), x.len() / width, lanes(width));
+        let x = input.array()?;
+        let width = weight.len();
+        let lane = x.lane();
+        let rows = x.len() / width;
+        let lanes = lanes(width);
         let y = lane.scratch::<f32>(x.len())?;
         let [mean, inverse] = [lane.scratch::<f32>(rows)?, lane.scratch::<f32>(rows)?];
         let sizes = args![x, &y, &mean, &inverse, weight.array()?, bias.array()?, rows, width, lanes];
@@ -113,8 +119,12 @@ impl Operation for LayerNorm {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let [input, weight, bias] = inputs else { bail!("layer norm: three operands") };
         let Some((mean, inverse)) = &self.statistics else { bail!("layer norm: backward before forward") };
-        let (x, dy, width) = (input.array()?, gradient.array()?, weight.len());
-        let (lane, rows, lanes) = (x.lane(), x.len() / width, lanes(width));
+        let x = input.array()?;
+        let dy = gradient.array()?;
+        let width = weight.len();
+        let lane = x.lane();
+        let rows = x.len() / width;
+        let lanes = lanes(width);
         let dx = gradient_of(input)?;
         let sizes = args![x, dy, &dx, mean, inverse, weight.array()?, rows, width, lanes];
         lane.grid("layer_norm_back", rows.div_ceil(THREADS / lanes), 1, sizes)?;

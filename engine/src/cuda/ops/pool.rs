@@ -33,7 +33,8 @@ impl Operation for MaxPool {
         let (rows, columns) = self.places(height, width)?;
         let x = inputs[0].array()?;
         let n = batch * rows * columns * c;
-        let (y, chosen) = (x.lane().scratch::<f32>(n)?, x.lane().scratch::<u8>(n)?);
+        let y = x.lane().scratch::<f32>(n)?;
+        let chosen = x.lane().scratch::<u8>(n)?;
         let Window { side, stride, padding } = self.window;
         let sizes = args![x, &y, &chosen, n, height, width, rows, columns, side, stride, padding];
         x.lane().each("max_pool", n, sizes)?;
@@ -46,7 +47,8 @@ impl Operation for MaxPool {
         let [_, height, width, _] = x.dims()?;
         let (rows, columns) = self.places(height, width)?;
         let Some(chosen) = &self.chosen else { bail!("maximum: backward before forward") };
-        let (dx, Window { side, stride, padding }) = (gradient_of(x)?, self.window);
+        let dx = gradient_of(x)?;
+        let Window { side, stride, padding } = self.window;
         let dy = gradient.array()?;
         let sizes = args![dy, chosen, &dx, dx.len(), height, width, rows, columns, side, stride, padding];
         dx.lane().each("max_pool_back", dx.len(), sizes)?;
@@ -60,7 +62,8 @@ pub(crate) struct GlobalMean;
 impl Operation for GlobalMean {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [batch, height, width, c] = inputs[0].dims()?;
-        let (x, inner) = (inputs[0].array()?, height * width);
+        let x = inputs[0].array()?;
+        let inner = height * width;
         let y = x.lane().scratch::<f32>(batch * c)?;
         x.lane().each("global_mean", y.len(), args![x, &y, y.len(), c, batch, inner, 1.0 / inner as f32])?;
         Ok(Tensor::device(y, &[batch, c]))
@@ -68,7 +71,8 @@ impl Operation for GlobalMean {
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let [batch, height, width, c] = inputs[0].dims()?;
-        let (dx, inner) = (gradient_of(&inputs[0])?, height * width);
+        let dx = gradient_of(&inputs[0])?;
+        let inner = height * width;
         let sizes = args![gradient.array()?, &dx, dx.len(), c, batch, inner, 1.0 / inner as f32];
         dx.lane().each("global_mean_back", dx.len(), sizes)?;
         Ok(vec![Some(Tensor::device(dx, inputs[0].shape()))])
@@ -83,7 +87,8 @@ impl Operation for Flatten {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let [batch, height, width, c] = inputs[0].dims()?;
         let x = inputs[0].array()?;
-        let (y, narrow) = (x.lane().scratch::<f32>(x.len())?, twin(x.lane(), x.len())?);
+        let y = x.lane().scratch::<f32>(x.len())?;
+        let narrow = twin(x.lane(), x.len())?;
         let sizes = args![x, &y, narrow.as_ref(), y.len(), c, batch, height * width];
         x.lane().each("swap_outer", y.len(), sizes)?;
         Ok(Tensor::device(y.with_leaf(None, narrow), &[batch, height * width * c]))

@@ -82,7 +82,8 @@ impl<'a> Target<'a> {
 
     /// The destination for one of several parts of the depth: all but the first add to what is there.
     fn part(&mut self, is_first: bool) -> Target<'_> {
-        let (add, bias) = (self.add || !is_first, self.bias.filter(|_| is_first));
+        let add = self.add || !is_first;
+        let bias = self.bias.filter(|_| is_first);
         Target { data: &mut *self.data, stride: self.stride, add, bias }
     }
 
@@ -148,7 +149,8 @@ impl Packed {
         let depth = blocks.iter().sum();
         matrix.check("right", depth, columns);
         let mut values = Buffer::any(pack::packed_length(kernel, depth, columns));
-        let (mut rest, mut first) = (&mut values[..], 0);
+        let mut rest = &mut values[..];
+        let mut first = 0;
         for &block in &blocks {
             let (part, tail) = rest.split_at_mut(pack::packed_length(kernel, block, columns));
             pack::pack(kernel, matrix, first..first + block, columns, part);

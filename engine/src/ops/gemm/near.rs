@@ -97,7 +97,8 @@ fn bring(kernel: Kernel, a: Matrix<'_>, run: usize, tiles: &[Range<usize>], near
             for p in 0..run {
                 let from = &a.data[p * a.column..];
                 for (rows, to) in tiles.iter().zip(near.chunks_exact_mut(room)) {
-                    let (from, to) = (&from[rows.start..], &mut to[p * rows.len()..]);
+                    let from = &from[rows.start..];
+                    let to = &mut to[p * rows.len()..];
                     match (from.first_chunk::<AT_ONCE>(), to.first_chunk_mut::<AT_ONCE>()) {
                         (Some(from), Some(to)) => *to = *from,
                         _ => to[..rows.len()].copy_from_slice(&from[..rows.len()]),

@@ -145,13 +145,16 @@ impl Product<'_> {
 
     /// The rows of the tiles.
     fn tiles(&self) -> impl Iterator<Item = Range<usize>> + use<> {
-        let (m, count) = (self.m, self.m.div_ceil(self.kernel.rows));
+        let m = self.m;
+        let count = self.m.div_ceil(self.kernel.rows);
         (0..count).map(move |i| m * i / count..m * (i + 1) / count)
     }
 
     #[allow(unsafe_code, reason = "the kernel takes pointers; every bound is checked here")]
     fn tile(&mut self, rows: Range<usize>, right: Columns<'_>, depth: Range<usize>) {
-        let (kernel, a, mut c) = (self.kernel, self.a, self.c.part(depth.start == 0));
+        let kernel = self.kernel;
+        let a = self.a;
+        let mut c = self.c.part(depth.start == 0);
         let (result, base, base_stride) = c.place(rows.start, right.first);
         let width = right.used.next_multiple_of(kernel.lanes);
         assert!(

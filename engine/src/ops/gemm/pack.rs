@@ -99,20 +99,24 @@ pub(super) unsafe fn block16(from: *const f32, stride: usize, columns: usize, to
     // SAFETY: the caller's contract; what a run that does not exist gives is never looked at.
     let r = sixteen!(I, unsafe { _mm512_loadu_ps(from.wrapping_add(run(I))) });
     let t = sixteen!(I, {
-        let (a, b) = (r[I & !1], r[I | 1]);
+        let a = r[I & !1];
+        let b = r[I | 1];
         if I & 1 == 0 { _mm512_unpacklo_ps(a, b) } else { _mm512_unpackhi_ps(a, b) }
     });
     let r = sixteen!(I, {
         const FIRST: usize = (I & !3) + (I >> 1 & 1);
-        let (a, b) = (_mm512_castps_pd(t[FIRST]), _mm512_castps_pd(t[FIRST + 2]));
+        let a = _mm512_castps_pd(t[FIRST]);
+        let b = _mm512_castps_pd(t[FIRST + 2]);
         _mm512_castpd_ps(if I & 1 == 0 { _mm512_unpacklo_pd(a, b) } else { _mm512_unpackhi_pd(a, b) })
     });
     let t = sixteen!(I, {
-        let (a, b) = (r[I & !4], r[I | 4]);
+        let a = r[I & !4];
+        let b = r[I | 4];
         if I & 4 == 0 { _mm512_shuffle_f32x4::<0x88>(a, b) } else { _mm512_shuffle_f32x4::<0xdd>(a, b) }
     });
     let r = sixteen!(I, {
-        let (a, b) = (t[I & !8], t[I | 8]);
+        let a = t[I & !8];
+        let b = t[I | 8];
         if I & 8 == 0 { _mm512_shuffle_f32x4::<0x88>(a, b) } else { _mm512_shuffle_f32x4::<0xdd>(a, b) }
     });
     for (i, r) in r.into_iter().enumerate() {

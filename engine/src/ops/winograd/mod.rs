@@ -50,11 +50,14 @@ fn group(g: &Geometry) -> usize {
 
 /// Writes to `y` the convolution of images with filters `[3, 3, c, f]`; calls `each` with parts of it.
 pub(super) fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl Fn(&mut [f32])) {
-    let (input, output, group) = (Field::input(g), Field::output(g), group(g));
+    let input = Field::input(g);
+    let output = Field::output(g);
+    let group = group(g);
     let mut filters = Points::any(1, DEPTH.min(g.channels));
     for (x, y) in x.chunks(group * input.scalars()).zip(y.chunks_mut(group * output.scalars())) {
         let count = y.len() / output.scalars() * output.tiles;
-        let (images, mut products) = (input.read(x, transform::image), Points::any(1, count));
+        let images = input.read(x, transform::image);
+        let mut products = Points::any(1, count);
         for first in (0..g.filters).step_by(filters.width) {
             for channel in (0..g.channels).step_by(DEPTH) {
                 let channels = channel..(channel + DEPTH).min(g.channels);
@@ -91,10 +94,13 @@ fn multiply(images: &Points, channels: Range<usize>, filters: &Points, to: &mut 
 
 /// Adds to `dw` `[3, 3, c, f]` the gradient from some images and the gradient of their results.
 pub(super) fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
-    let (input, output, group) = (Field::input(g), Field::output(g), group(g));
+    let input = Field::input(g);
+    let output = Field::output(g);
+    let group = group(g);
     for (x, dy) in x.chunks(group * input.scalars()).zip(dy.chunks(group * output.scalars())) {
         let count = dy.len() / output.scalars() * output.tiles;
-        let (images, slopes) = (input.read(x, transform::image), output.read(dy, transform::slopes));
+        let images = input.read(x, transform::image);
+        let slopes = output.read(dy, transform::slopes);
         let width = images.width;
         let mut products = Points::any(1, width);
         for channel in (0..g.channels).step_by(width) {

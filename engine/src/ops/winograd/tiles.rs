@@ -44,7 +44,8 @@ impl Points {
 
     /// Filters `[3, 3, c, f]`: rows are some channels, columns the filters from `first` on.
     pub(super) fn set_filters(&mut self, g: &Geometry, weight: &[f32], channels: Range<usize>, first: usize) {
-        let (width, steps) = (self.width, self.steps());
+        let width = self.width;
+        let steps = self.steps();
         // Copied to one place first: rows of filters lie pages apart, too far to be fetched in time one by
         // one.
         let part = channels.len() * width;
@@ -60,7 +61,8 @@ impl Points {
             #[inline(always)]
             || {
                 for at in (0..part).step_by(LANES) {
-                    let (from, to) = (&near[at..], &mut self.values[at..]);
+                    let from = &near[at..];
+                    let to = &mut self.values[at..];
                     both(
                         #[inline(always)]
                         |i, j| lanes(&from[taps[i * TAPS + j]..]),
@@ -76,7 +78,8 @@ impl Points {
     /// Adds to `dw` `[3, 3, c, f]` what comes of products with a row for each channel from `channel` on and a
     /// column for each filter from `first` on.
     pub(super) fn add_taps(&self, g: &Geometry, dw: &mut [f32], channel: usize, first: usize) {
-        let (width, steps) = (self.width, self.steps());
+        let width = self.width;
+        let steps = self.steps();
         let part = width * width;
         let mut near = Buffer::any(TAPS * TAPS * part);
         let taps: [usize; TAPS * TAPS] = std::array::from_fn(|tap| tap * part);
@@ -84,7 +87,8 @@ impl Points {
             #[inline(always)]
             || {
                 for at in (0..part).step_by(LANES) {
-                    let (from, to) = (&self.values[at..], &mut near[at..]);
+                    let from = &self.values[at..];
+                    let to = &mut near[at..];
                     both(
                         #[inline(always)]
                         |i, j| lanes(&from[steps[i * SIDE + j]..]),
@@ -148,7 +152,8 @@ impl Field {
     /// Offsets of the rows and of the columns of a tile.
     #[inline(always)]
     fn offsets<const N: usize>(&self, tile: usize) -> ([usize; N], [usize; N]) {
-        let (y, x) = (tile / self.across * RESULTS, tile % self.across * RESULTS);
+        let y = tile / self.across * RESULTS;
+        let x = tile % self.across * RESULTS;
         let offset = |place: usize, extent: usize, distance: usize| {
             let place = place.wrapping_sub(self.padding);
             if place < extent { place * distance } else { OUTSIDE }
@@ -167,7 +172,8 @@ impl Field {
     ) -> Points {
         let count = images.len() / self.scalars() * self.tiles;
         let mut points = Points::any(self.channels / panel_width(), count);
-        let (width, steps) = (points.width, points.steps());
+        let width = points.width;
+        let steps = points.steps();
         math::vectorised(
             #[inline(always)]
             || {
@@ -197,7 +203,8 @@ impl Field {
     /// Writes the channels from `first` on to all tiles of images.
     pub(super) fn write(&self, products: &Points, images: &mut [f32], first: usize) {
         let count = images.len() / self.scalars() * self.tiles;
-        let (width, steps) = (products.width, products.steps());
+        let width = products.width;
+        let steps = products.steps();
         math::vectorised(
             #[inline(always)]
             || {

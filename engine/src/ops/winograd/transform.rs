@@ -33,8 +33,10 @@ const OF_B: f32 = 1.0 / 6.0;
 /// Bᵀ, for a row of the image.
 #[inline(always)]
 pub(super) fn image([d0, d1, d2, d3, d4, d5]: [f32; SIDE]) -> [f32; SIDE] {
-    let (even_a, odd_a) = (d4 - 2.0 * d2, A * (d3 - 2.0 * d1));
-    let (even_b, odd_b) = (d4 - 0.5 * d2, B * (d3 - 0.5 * d1));
+    let even_a = d4 - 2.0 * d2;
+    let odd_a = A * (d3 - 2.0 * d1);
+    let even_b = d4 - 0.5 * d2;
+    let odd_b = B * (d3 - 0.5 * d1);
     let ends = [d0 + (d4 - 2.5 * d2), d1 + (d5 - 2.5 * d3)];
     [ends[0], even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, ends[1]]
 }
@@ -42,15 +44,20 @@ pub(super) fn image([d0, d1, d2, d3, d4, d5]: [f32; SIDE]) -> [f32; SIDE] {
 /// G, for a row of a filter.
 #[inline(always)]
 pub(super) fn filter([g0, g1, g2]: [f32; TAPS]) -> [f32; SIDE] {
-    let (even_a, odd_a) = (OF_A * (g0 + 0.5 * g2), OF_A * A * g1);
-    let (even_b, odd_b) = (OF_B * (g0 + 2.0 * g2), OF_B * B * g1);
+    let even_a = OF_A * (g0 + 0.5 * g2);
+    let odd_a = OF_A * A * g1;
+    let even_b = OF_B * (g0 + 2.0 * g2);
+    let odd_b = OF_B * B * g1;
     [g0, even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, g2]
 }
 
 /// Aᵀ, from products to a row of results.
 #[inline(always)]
 pub(super) fn results([m0, m1, m2, m3, m4, m5]: [f32; SIDE]) -> [f32; RESULTS] {
-    let (even_a, odd_a, even_b, odd_b) = (m1 + m2, m1 - m2, m3 + m4, m3 - m4);
+    let even_a = m1 + m2;
+    let odd_a = m1 - m2;
+    let even_b = m3 + m4;
+    let odd_b = m3 - m4;
     [
         m0 + (even_a + even_b),
         A * odd_a + B * odd_b,
@@ -62,16 +69,20 @@ pub(super) fn results([m0, m1, m2, m3, m4, m5]: [f32; SIDE]) -> [f32; RESULTS] {
 /// A, for a row of the gradient of the results.
 #[inline(always)]
 pub(super) fn slopes([y0, y1, y2, y3]: [f32; RESULTS]) -> [f32; SIDE] {
-    let (even_a, odd_a) = (y0 + 0.5 * y2, A * y1 + A3 * y3);
-    let (even_b, odd_b) = (y0 + 2.0 * y2, B * y1 + B3 * y3);
+    let even_a = y0 + 0.5 * y2;
+    let odd_a = A * y1 + A3 * y3;
+    let even_b = y0 + 2.0 * y2;
+    let odd_b = B * y1 + B3 * y3;
     [y0, even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, y3]
 }
 
 /// Gᵀ, from products to a row of the gradient of a filter.
 #[inline(always)]
 pub(super) fn taps([d0, d1, d2, d3, d4, d5]: [f32; SIDE]) -> [f32; TAPS] {
-    let (even_a, odd_a) = (OF_A * (d1 + d2), OF_A * (d1 - d2));
-    let (even_b, odd_b) = (OF_B * (d3 + d4), OF_B * (d3 - d4));
+    let even_a = OF_A * (d1 + d2);
+    let odd_a = OF_A * (d1 - d2);
+    let even_b = OF_B * (d3 + d4);
+    let odd_b = OF_B * (d3 - d4);
     [d0 + (even_a + even_b), A * odd_a + B * odd_b, d5 + (0.5 * even_a + 2.0 * even_b)]
 }
 

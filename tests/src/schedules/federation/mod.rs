@@ -235,7 +235,8 @@ impl Federation {
             (state, committed)
         };
         let states: Vec<(Durable, Option<u64>)> = members.map(settled).collect();
-        let (vectors, algorithm) = (store.vectors(), Arc::clone(&world.algorithm));
+        let vectors = store.vectors();
+        let algorithm = Arc::clone(&world.algorithm);
         for name in algorithm.mirrored() {
             world.require("balance", invariants::balance(name, &vectors[*name], &states));
         }

@@ -179,7 +179,9 @@ impl World {
         let Some(worker) = self.network.connections.get(&id).map(|connection| connection.worker) else {
             return;
         };
-        let (kind, faults, calm) = (parcel.kind(), self.schedule.faults, self.is_calm());
+        let kind = parcel.kind();
+        let faults = self.schedule.faults;
+        let calm = self.is_calm();
         if self.is_blocked(worker, parcel.direction()) {
             return self.swallow(id, kind);
         }

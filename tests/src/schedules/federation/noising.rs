@@ -27,7 +27,8 @@ pub(super) struct Sealing {
 impl Sealing {
     pub(super) fn new(world: &World) -> Self {
         let kept = "the schedule's promise can be kept";
-        let (algorithm, dimension) = (world.algorithm.as_ref(), world.schedule.dimension);
+        let algorithm = world.algorithm.as_ref();
+        let dimension = world.schedule.dimension;
         Self {
             plan: PrivacyPlan::of(&world.spec, algorithm, dimension).expect(kept).map(Arc::new),
             maker: ShareMaker::of(&world.spec, algorithm, dimension).expect(kept),
@@ -136,7 +137,8 @@ impl Noising {
                 return None;
             }
         };
-        let (run, round) = (world.run.as_str(), order.round + 1);
+        let run = world.run.as_str();
+        let round = order.round + 1;
         let by_round = world.has(Mutation::PayByRound) && journal.paid(run, round);
         let digest = pending.digest.to_string();
         let line = journal.pay_once(run, round, plan.cost().clone(), &digest);

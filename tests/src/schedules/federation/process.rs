@@ -58,7 +58,9 @@ impl Process {
     /// Checks between two inputs that whatever is waited for has an end.
     pub(super) fn check_armed(&self, world: &mut World, store: &Store) {
         let Some(machine) = &self.machine else { return };
-        let (phase, round, said_waiting) = (machine.phase(), machine.round(), self.observed.said_waiting);
+        let phase = machine.phase();
+        let round = machine.round();
+        let said_waiting = self.observed.said_waiting;
         if let Some(async_state) = machine.async_state() {
             let checked = invariants::tasks(phase, round, async_state, &self.timers, said_waiting);
             world.require("armed", checked);

@@ -56,8 +56,10 @@ impl Receiver<'_> {
 
     /// Takes a whole payload.
     pub(super) fn deliver(&mut self, world: &mut World, call: &Call) -> Option<Event> {
-        let (header, values) = (&call.upload.header, &call.upload.values);
-        let (algorithm, length) = (world.algorithm.as_ref(), world.schedule.dimension);
+        let header = &call.upload.header;
+        let values = &call.upload.values;
+        let algorithm = world.algorithm.as_ref();
+        let length = world.schedule.dimension;
         let vetted = coordinator::vet(header, values, &world.spec, algorithm, length);
         if let Err(refusal) = vetted
             && !world.has(Mutation::SkipVetting)
@@ -69,7 +71,8 @@ impl Receiver<'_> {
             return Some(rejection(world, call, refusal));
         }
         let machine = self.process.machine.as_ref()?;
-        let (worker, round) = (name(call.worker), header.round);
+        let worker = name(call.worker);
+        let round = header.round;
         let facts =
             Facts { examples: header.examples, train_loss: Some(header.train_loss), seconds: header.seconds };
         let wanted = machine.offer(&worker, round) == Decision::Accept;

@@ -59,7 +59,8 @@ impl Releases {
         state.stream = state.stream.map(|_| secret(world, 0));
         self.norms.insert(0, state.norm.get());
         record.privacy = Some(state);
-        let (unit, adjacency) = (aggregator.spec().unit(), aggregator.spec().adjacency());
+        let unit = aggregator.spec().unit();
+        let adjacency = aggregator.spec().adjacency();
         let mut ledger = Some(Journal::open(&world.spec.data.name, unit, adjacency));
         if !world.has(Mutation::ReleaseBeforeLedger) {
             self.pay(world, &mut ledger, 0);
@@ -248,7 +249,8 @@ fn mean_of_shares(
         let zeros = vec![0.0; sum.quanta().len()];
         sum.add(&zeros).expect("zero is in the ring");
     }
-    let (lr, rotation) = (world.spec.lr(release.round), world.spec.rotation(release.round));
+    let lr = world.spec.lr(release.round);
+    let rotation = world.spec.rotation(release.round);
     aggregator.release_shares(&sum, lr, rotation).expect("rounds with too few shares are not committed")
 }
 

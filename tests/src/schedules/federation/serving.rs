@@ -56,7 +56,8 @@ pub(super) struct Coordinator {
 
 impl Coordinator {
     pub(super) fn new(world: &World) -> Self {
-        let (spec, dimension) = (world.spec.as_ref(), world.schedule.dimension);
+        let spec = world.spec.as_ref();
+        let dimension = world.schedule.dimension;
         let server = algorithms::fresh_server(world.algorithm.as_ref(), Arc::new(vec![0.0; dimension]));
         let mut record = RunRecord {
             vectors: digests(&server),
@@ -92,7 +93,8 @@ impl Coordinator {
     }
 
     pub(super) fn up(&mut self, world: &mut World) {
-        let (mut restored, round) = (self.store.record.restored(), self.store.record.round);
+        let mut restored = self.store.record.restored();
+        let round = self.store.record.round;
         if world.has(Mutation::ForgetParticipations) {
             restored.participations.clear();
         }
@@ -336,7 +338,8 @@ impl Coordinator {
         remaining_ms: Millis,
     ) {
         self.store.check_assignment(world, worker, round);
-        let (record, algorithm) = (&self.record, world.algorithm.as_ref());
+        let record = &self.record;
+        let algorithm = world.algorithm.as_ref();
         // A task of a run without rounds may be for an older version.
         let older = record.versions.get(&round).filter(|digest| self.store.has(**digest));
         let model = older.or_else(|| record.vectors.get(MODEL)).into_iter().map(|digest| (MODEL, digest));
@@ -390,7 +393,8 @@ impl Coordinator {
     fn over(&mut self, world: &mut World, end: &End) {
         world.note(&format!("the run is over: {end:?}"));
         if *end == End::Finished {
-            let (rounds, model_digest) = (self.record.round, self.record.vectors[MODEL]);
+            let rounds = self.record.round;
+            let model_digest = self.record.vectors[MODEL];
             let finished = RunEvent::Finished { rounds, model_digest, reason: None, best: None };
             self.publish(world, finished);
         } else {

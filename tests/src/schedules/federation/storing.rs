@@ -69,7 +69,9 @@ impl Coordinator {
     /// Says, after a restart, what the process that died did not say any more.
     pub(super) fn catch_up(&mut self, world: &mut World) {
         let Some(last) = world.report.rounds.last() else { return };
-        let (round, participants, model_digest) = (last.round, last.participants.len(), last.digests[MODEL]);
+        let round = last.round;
+        let participants = last.participants.len();
+        let model_digest = last.digests[MODEL];
         if !self.store.log.tells_of(round) {
             self.publish(world, RunEvent::RoundCommitted { round, participants, model_digest });
         }
@@ -119,7 +121,8 @@ impl Coordinator {
             population: if newcomers { population } else { population_before },
             population_before,
         };
-        let (written, pause) = (None, 500);
+        let written = None;
+        let pause = 500;
         let commit =
             Commit { round, record, means, facts, population, counted, participants, written, pause };
         let wait = world.dice.between(5, 400);
@@ -214,7 +217,8 @@ impl Coordinator {
 
     /// Goes on with a commit that the disk has.
     pub(super) fn committed(&mut self, world: &mut World, mut record: RunRecord) {
-        let (round, digest) = (record.round - 1, record.vectors[MODEL]);
+        let round = record.round - 1;
+        let digest = record.vectors[MODEL];
         self.process.is_committing = false;
         self.releases.pay(world, &mut self.store.ledger, round + 1);
         // An operator may have paused the run meanwhile.

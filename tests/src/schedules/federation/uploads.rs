@@ -103,7 +103,8 @@ impl Uploads {
     fn mean_by_arrival(&self, world: &World) -> Vectors {
         let shapes = shapes(world);
         let mean = |fold: Fold| {
-            let (mut sum, mut weight) = (vec![0.0_f32; length_of(&shapes, fold.from)], 0.0_f32);
+            let mut sum = vec![0.0_f32; length_of(&shapes, fold.from)];
+            let mut weight = 0.0_f32;
             for call in self.arrivals.iter().filter_map(|worker| self.accepted.get(worker)) {
                 let own = fold.weight(&call.facts()) as f32;
                 let factor = own * fold.factor(&call.facts()) as f32;

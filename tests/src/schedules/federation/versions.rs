@@ -111,7 +111,8 @@ impl Version<'_> {
                     self.buffer.iter().map(weighted).sum::<f64>() / examples as f64
                 }
                 AsyncSpec::FedAsync { .. } => {
-                    let (one, w) = (&self.buffer[0], f64::from(w[k]));
+                    let one = &self.buffer[0];
+                    let w = f64::from(w[k]);
                     weight(one) * (f64::from(model_before(world, one.version)[k]) + own(one) - w)
                 }
             };

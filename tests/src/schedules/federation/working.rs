@@ -10,7 +10,7 @@ use super::{
     world::World,
 };
 use crate::schedules::{Millis, Mutation, Vice, invariants, objective::Quadratic};
-use algorithms::{MODEL, Vectors};
+use algorithms::Vectors;
 use coordinator::machine::{Decision, Federated};
 use proto::{
     digest::Digest,
@@ -277,7 +277,8 @@ impl Worker {
 
     fn assigned(&mut self, world: &mut World, coordinator: &Coordinator, id: JobId, order: &Assignment) {
         let stateful = world.spec.has_client_state(world.algorithm.as_ref());
-        let (round, basis) = (order.round, order.basis());
+        let round = order.round;
+        let basis = order.basis();
         if world.has(Mutation::PayByRound) {
             self.state().pending = None;
         }
@@ -316,7 +317,8 @@ impl Worker {
         reason: DeclineReason,
         detail: String,
     ) {
-        let (run, round) = (order.run.clone(), order.round);
+        let run = order.run.clone();
+        let round = order.round;
         world.send_from(self.number, &Parcel::Said(Say::Decline { run, round, reason, detail }));
         self.end(world, id);
     }

@@ -57,8 +57,10 @@ impl Friend {
 
     /// A participant without a past or a demand, who has met a circle.
     fn participant(&self, circle: &Circle) -> Participant {
-        let (mask_key, vouching_key) = (self.mask_key(), self.vouching_key());
-        let (name, federation) = (self.name.clone(), self.federation.clone());
+        let mask_key = self.mask_key();
+        let vouching_key = self.vouching_key();
+        let name = self.name.clone();
+        let federation = self.federation.clone();
         let owner = Owner { least: 2, keys: BTreeMap::new(), is_closed: false };
         let identity = Identity { name, mask_key, vouching_key, federation };
         let mut participant = Participant::new(identity, owner, Record::default());
@@ -68,7 +70,8 @@ impl Friend {
 
     /// An upload of zeros for a circle.
     pub(super) fn mask(&self, circle: &Circle) -> Option<Masked> {
-        let (round, task) = (circle.terms().round, circle.terms().task);
+        let round = circle.terms().round;
+        let task = circle.terms().task;
         let trained = Event::Trained { round, task, secret: UploadSecret(self.key) };
         match self.participant(circle).handle(trained).pop()? {
             Action::Upload { masked, .. } => Some(*masked),

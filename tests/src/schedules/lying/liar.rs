@@ -171,7 +171,9 @@ impl Liar {
         sizes: Option<Sizes>,
     ) -> Option<usize> {
         members.sort_by(|a, b| a.worker.cmp(&b.worker));
-        let (task, length, width) = ([task; 32], LENGTH as u64, Width::Bits64);
+        let task = [task; 32];
+        let length = LENGTH as u64;
+        let width = Width::Bits64;
         let terms = Terms { run: RUN.to_owned(), round, task, width, length, min_updates: 2 };
         let circle = match sizes {
             Some(sizes) => Circle::with_sizes(terms, members, sizes),
@@ -194,7 +196,9 @@ impl Liar {
         change: u8,
     ) -> Option<usize> {
         let told = &self.circles[circle];
-        let (round, task, update) = (told.terms().round, [task; 32], [change; 32]);
+        let round = told.terms().round;
+        let task = [task; 32];
+        let update = [change; 32];
         let asked = &mut self.workers[worker];
         let masked = refusable(asked.rounds.meet(&self.run, told.clone()))
             .and_then(|()| refusable(asked.rounds.mask(&self.run, round, &task, update, LENGTH)))?;
@@ -247,7 +251,8 @@ impl Liar {
 
     /// Asks a worker for its vote. Those on the coordinator's side vote for everything.
     pub(super) fn ask_for_a_vote(&mut self, worker: usize, plan: &mut WantedSum) {
-        let (salts, circle) = (self.salts(plan), &self.circles[plan.circle]);
+        let salts = self.salts(plan);
+        let circle = &self.circles[plan.circle];
         for friend in &self.friends {
             let number = friend.index(circle).and_then(|index| number(circle, index));
             if let Some((number, signature)) = number.zip(friend.vote(circle, &salts)) {
@@ -263,7 +268,8 @@ impl Liar {
 
     /// Asks a worker for its shares: with the votes that there are, then with forged ones in the place of others.
     pub(super) fn ask_for_shares(&mut self, worker: usize, plan: &WantedSum) {
-        let (circle, uploads) = (&self.circles[plan.circle], &self.uploads);
+        let circle = &self.circles[plan.circle];
+        let uploads = &self.uploads;
         let asked = &mut self.workers[worker];
         let Some(number) = circle.index(&asked.name).and_then(|index| number(circle, index)) else { return };
         if refusable(asked.rounds.meet(&self.run, circle.clone())).is_none() {
@@ -272,7 +278,8 @@ impl Liar {
         let parts =
             plan.uploads.iter().map(|(index, at)| (*index, read(circle, &uploads[*at].masked))).collect();
         let set: BTreeSet<usize> = plan.uploads.keys().copied().collect();
-        let (sealed, wanted) = (bundle(circle, number, &parts), circle.wanted(&set));
+        let sealed = bundle(circle, number, &parts);
+        let wanted = circle.wanted(&set);
         let mut forged = plan.votes.clone();
         if let Some(vote) = plan.votes.values().next() {
             (0..circle.helping().len()).for_each(|helper| {

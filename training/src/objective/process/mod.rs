@@ -226,7 +226,8 @@ impl Process {
 
     /// Reads the reports of a planned run until it is over.
     fn follow(&mut self, first: Value, due: u64, report: Report<'_>) -> Result<Value, ObjectiveError> {
-        let (mut answer, mut is_cancelled) = (first, false);
+        let mut answer = first;
+        let mut is_cancelled = false;
         while let Some(done) = answer["step"].as_u64() {
             let progress = Progress { done, due };
             let Some(live) = &mut self.live else { break };
@@ -342,7 +343,8 @@ impl Objective for Process {
         let anatomy = anatomy(&answer)?;
         self.abilities = abilities(&answer)?;
         let length = |tensors: &[TensorInfo]| tensors.iter().map(TensorInfo::scalars).sum::<usize>();
-        let (trained, buffers) = (length(&anatomy.trained), length(&anatomy.buffers));
+        let trained = length(&anatomy.trained);
+        let buffers = length(&anatomy.buffers);
         if trained == 0 {
             return Err(ObjectiveError::Model(format!("model `{}` has nothing to train", self.name)));
         }

@@ -120,7 +120,8 @@ impl ServerStep for ServerProcess {
         question: &ServerQuestion<'_>,
         waits: &dyn Fn() -> bool,
     ) -> Result<Vectors, ServerStepError> {
-        let (program, scalars) = (question.program, question.server[MODEL].len());
+        let program = question.program;
+        let scalars = question.server[MODEL].len();
         let server = program.server().into_iter().map(|name| format!("{SERVER}{name}"));
         let names: Vec<String> =
             server.chain(program.folds.iter().map(|mean| format!("{MEAN}{}", mean.into))).collect();

@@ -103,7 +103,8 @@ impl Account {
     }
 
     fn payment(&self, order: &Assignment, plan: &PrivacyPlan) -> Result<Payment, Ended> {
-        let (spec, dataset) = (plan.spec(), order.spec.data.name.clone());
+        let spec = plan.spec();
+        let dataset = order.spec.data.name.clone();
         let own = self.budgets.get(&dataset).map(|budget| {
             // Nothing is known of later requests: the order follows from the budget alone.
             let measure = Measure::of(*budget)

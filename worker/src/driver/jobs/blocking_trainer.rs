@@ -159,7 +159,8 @@ impl BlockingTrainer {
         algorithm: Arc<dyn Algorithm>,
         pending: &Pending,
     ) -> Result<(), Ended> {
-        let (order, pending) = (order.clone(), pending.clone());
+        let order = order.clone();
+        let pending = pending.clone();
         self.lend(move |context| {
             let length = context.trainer.prepare(&order.spec)?;
             context.account.pay(&order, algorithm.as_ref(), length, &pending)
@@ -175,7 +176,8 @@ impl BlockingTrainer {
         cancel: CancellationToken,
     ) -> Result<Pending, Ended> {
         self.lend(move |context| {
-            let (run, round) = (task.order.run.clone(), task.order.round);
+            let run = task.order.run.clone();
+            let round = task.order.round;
             let mut report = |progress: Progress| {
                 reporter.report(progress.done, progress.due);
                 go_on(&cancel)

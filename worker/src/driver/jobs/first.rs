@@ -49,7 +49,8 @@ pub(super) async fn describe(
     order: &Opening,
     cancel: &CancellationToken,
 ) -> Result<(), Ended> {
-    let (descriptions, spec) = (descriptions.clone(), Arc::clone(&order.spec));
+    let descriptions = descriptions.clone();
+    let spec = Arc::clone(&order.spec);
     let telling = spawn_blocking(move || descriptions.tell(&spec.data_to_read()));
     let sites = unless(cancel, telling).await?.map_err(|_| Ended::Cancelled)??;
     if sites.len() > MESSAGE_BYTES / 2 {

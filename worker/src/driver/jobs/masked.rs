@@ -30,20 +30,24 @@ impl Jobs {
         pending: &Pending,
         cancel: &CancellationToken,
     ) -> Result<(), Ended> {
-        let (run, round) = (&order.run, order.round);
+        let run = &order.run;
+        let round = order.round;
         let refuse = |detail: &str| Ended::Declined(DeclineReason::Secure, detail.to_owned());
         let mut masking =
             self.masking.clone().ok_or_else(|| refuse("this worker has no secret to mask with"))?;
         let task = order.task.ok_or_else(|| refuse("the assignment names no task"))?;
         let length = self.trainer.prepare(Arc::clone(&order.spec)).await?;
         unless(cancel, masking.accepted(run, round)).await??;
-        let (of, needed) = (run.clone(), order.spec.least_updates());
+        let of = run.clone();
+        let needed = order.spec.least_updates();
         let members = masking.with(move |rounds| rounds.check_least(&of, round, needed)).await?;
         if let Some(model) = order.vectors.iter().find(|vector| vector.name == MODEL) {
-            let (of, model) = (run.clone(), model.digest);
+            let of = run.clone();
+            let model = model.digest;
             masking.with(move |rounds| rounds.note_model(&of, round, &model)).await?;
         }
-        let (spec, update) = (Arc::clone(&order.spec), pending.clone());
+        let spec = Arc::clone(&order.spec);
+        let update = pending.clone();
         let scale = RoundScale { length, members, clip_norm: order.clip_norm };
         let rule = Arc::clone(&algorithm);
         let counting = spawn_blocking(move || {
@@ -54,9 +58,11 @@ impl Jobs {
             Ok::<_, TrainError>((words, digest))
         });
         let (mut words, update) = counting.await.map_err(interrupted)??;
-        let (of, count) = (run.clone(), words.len());
+        let of = run.clone();
+        let count = words.len();
         let masked = masking.with(move |rounds| rounds.mask(&of, round, &task, update, count)).await?;
-        let (Masked { masks, sealed }, threads) = (masked, self.threads);
+        let Masked { masks, sealed } = masked;
+        let threads = self.threads;
         let hiding = spawn_blocking(move || {
             match &mut words {
                 Integers::Narrow(words) => hide(&masks, words, threads),
