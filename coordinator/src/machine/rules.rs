@@ -48,6 +48,7 @@ pub struct Rules {
     #[serde(skip)]
     pub secure: bool,
     /// Buffering of updates, in a run without rounds that anybody waits for.
+    #[serde(rename = "flow")]
     pub asynchronous: Option<AsyncSpec>,
     /// Criteria by which rounds are judged; `None`: the run does not ask which is the best.
     #[serde(default)]
