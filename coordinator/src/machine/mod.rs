@@ -411,8 +411,11 @@ impl Machine {
 
     fn start(&mut self, out: &mut Vec<Action>) {
         self.gathering.arm(self.now + self.rules.deadline_ms, out);
-        let cohort = self.open.cohort.keys();
-        for worker in self.roster.members.iter().chain(cohort).cloned().collect::<BTreeSet<_>>() {
+        let keyless = std::mem::take(&mut self.roster.keyless);
+        // A worker that is waited for may be drawn, and a circle needs the keys of all who are.
+        let members =
+            self.roster.members.iter().filter(|worker| !(self.rules.secure && keyless.contains(*worker)));
+        for worker in members.chain(self.open.cohort.keys()).cloned().collect::<BTreeSet<_>>() {
             self.roster.lose(&worker, self.now, self.rules.rejoin_ms, out);
         }
         if self.closing.is_some() {

@@ -39,6 +39,9 @@ pub(super) struct Roster {
     /// Workers whose model or program cannot train the run, until they connect anew; never in a simulation.
     #[serde(skip)]
     unable: BTreeSet<String>,
+    /// Members whose keys for masks were not stored; never in a simulation.
+    #[serde(skip)]
+    pub(super) keyless: BTreeSet<String>,
     #[serde(flatten)]
     pub(super) observations: Observations,
     /// The last published `Waiting`, so that it is said once.
@@ -54,6 +57,7 @@ impl Roster {
             committed: restored.committed.clone(),
             participations: restored.participations.clone(),
             observations: Observations { profiles: restored.profiles.clone(), ..Observations::default() },
+            keyless: restored.keyless.clone(),
             ..Self::default()
         }
     }

@@ -311,6 +311,17 @@ fn a_round_whose_run_ended_while_it_was_summed_up_has_no_second_sum() {
 }
 
 #[test]
+fn a_run_that_goes_on_after_its_end_draws_nobody_who_has_not_shown_new_keys() {
+    let members = BTreeSet::from(NAMES.map(str::to_owned));
+    let mut story = Story::restored(Restored { keyless: members.clone(), members, ..Restored::default() });
+    story.at(Event::Start);
+    story.join(&NAMES[..2]);
+    assert_eq!(story.machine.phase(), &Phase::Waiting);
+    story.join(&NAMES[2..3]);
+    assert_eq!(story.machine.open.names(), NAMES[..3]);
+}
+
+#[test]
 fn rounds_that_workers_have_behind_them_are_passed_over() {
     let mut story = Story::new();
     let ahead = |story: &mut Story, worker: &str, last| {

@@ -53,6 +53,8 @@ pub struct Restored {
     pub awaited: BTreeSet<String>,
     /// The secure round that was being summed up when the run ended.
     pub spent: Option<u64>,
+    /// Members whose keys for masks are not known, as after the end of a run that goes on.
+    pub keyless: BTreeSet<String>,
 }
 
 /// The durable fact that a round is open for a cohort.

@@ -367,7 +367,12 @@ impl RunRecord {
             selection: self.selected.selection.clone(),
             awaited: self.history.awaited.clone(),
             spent: self.secure.as_ref().filter(|secure| secure.is_spent).map(|_| self.round),
+            keyless: self.members.iter().filter(|worker| !self.has_keys_of(worker)).cloned().collect(),
         }
+    }
+
+    fn has_keys_of(&self, worker: &str) -> bool {
+        self.secure.as_ref().is_some_and(|secure| secure.introductions.contains_key(worker))
     }
 }
 
