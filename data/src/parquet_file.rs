@@ -7,11 +7,12 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use parquet::basic::{ConvertedType, Type};
+use parquet::column::page::Page;
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
 use parquet::data_type::{ByteArray, DataType};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::RowGroupMetaData;
-use parquet::file::reader::{FileReader, SerializedFileReader};
+use parquet::file::reader::{FileReader, RowGroupReader, SerializedFileReader};
 use parquet::schema::types::ColumnDescPtr;
 
 use crate::images::MAX_CLASSES;
@@ -24,6 +25,16 @@ const CHUNK: usize = 1024;
 /// Error that reports a panic of the decoder.
 pub(crate) fn gave_up<T>() -> Result<T, ParquetError> {
     Err(ParquetError::General("the Parquet decoder broke down".into()))
+}
+
+/// Refuses a column whose dictionary claims more values than it has bits: the decoder makes room for them unread.
+pub(crate) fn check_dictionary(group: &dyn RowGroupReader, column: usize) -> Result<(), ParquetError> {
+    match group.get_column_page_reader(column)?.get_next_page()? {
+        Some(Page::DictionaryPage { buf, num_values, .. }) if num_values as usize / 8 > buf.len() => {
+            Err(ParquetError::General(format!("a dictionary of {num_values} values in {} bytes", buf.len())))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// One open file.
@@ -167,7 +178,11 @@ impl ParquetFile {
     }
 
     fn chunk(&self, group: usize, column: usize) -> Result<ColumnReader, DataError> {
-        let open = || self.reader.get_row_group(group)?.get_column_reader(column);
+        let open = || {
+            let group = self.reader.get_row_group(group)?;
+            check_dictionary(&*group, column)?;
+            group.get_column_reader(column)
+        };
         picture::guarded(open).unwrap_or_else(gave_up).map_err(|e| self.broken(&e))
     }
 

@@ -6,7 +6,11 @@ use super::{
     book::{LARGEST, Lines},
     layout::too_wide,
 };
-use crate::{parquet_file::gave_up, picture::guarded, unpack::is_endless};
+use crate::{
+    parquet_file::{check_dictionary, gave_up},
+    picture::guarded,
+    unpack::is_endless,
+};
 use bytes::Bytes;
 use calamine::Data;
 use parquet::{
@@ -53,8 +57,16 @@ impl TableShards {
         let sizes = groups
             .map(|group| group.total_byte_size().max(group.num_rows().saturating_mul(2 * width as i64)));
         self.size = self.size.saturating_add(sizes.fold(0, i64::saturating_add).unsigned_abs());
+        check(self.packed, self.size)?;
+        let dictionaries = || {
+            (0..file.num_row_groups()).try_for_each(|group| {
+                let group = file.get_row_group(group)?;
+                (0..width).try_for_each(|column| check_dictionary(&*group, column))
+            })
+        };
+        guarded(dictionaries).unwrap_or_else(gave_up).map_err(broken)?;
         self.files.push(file);
-        check(self.packed, self.size)
+        Ok(())
     }
 
     /// The names of the columns, and then the rows.

@@ -61,6 +61,15 @@ fn parquet_faults_are_named() {
 }
 
 #[test]
+fn a_dictionary_that_claims_too_many_values_is_refused_unread() {
+    let folder = parquet_fixture().with_file_name("large-dictionary");
+    let message = fault(&source(&folder, None, None), Split::Train);
+    assert!(message.contains("a dictionary of"), "{message}");
+    let bytes = std::fs::read(folder.join("train.parquet")).unwrap();
+    assert!(data::Sheet::read(bytes, &data::TableKeys::default()).is_err());
+}
+
+#[test]
 fn an_undecodable_picture_is_named_by_file_and_row() {
     let mut bytes = std::fs::read(parquet_fixture().join("test-00000-of-00001.parquet")).unwrap();
     // The file is not compressed; row 1 is the first PNG in it.
