@@ -27,7 +27,7 @@ pub(crate) fn name(index: usize) -> String {
 /// Different addresses at which nobody listens.
 ///
 /// # Errors
-/// If the operating system has no free port.
+/// Fails if the operating system has no free port.
 pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
     // Held together, so that they differ.
     let held = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<io::Result<Vec<_>>>()?;
@@ -47,7 +47,7 @@ pub(crate) fn authority(folder: &Path) -> Result<PathBuf, Failure> {
 /// which the kernel does when the parent dies, whatever the cause.
 ///
 /// # Errors
-/// If the log cannot be shared by output and errors.
+/// Fails if the log cannot be shared by output and errors.
 pub fn daemon(mut program: Command, kind: &str, config: &Path, log: File) -> io::Result<Command> {
     program.args([kind, "--until-stdin-closes", "--config"]).arg(config);
     program.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);

@@ -74,7 +74,7 @@ impl MaskedUploads {
     /// If the worker masks differently from most others, or is none of the round's.
     ///
     /// # Panics
-    /// If integers of 32 bits come in words of another size.
+    /// Panics if integers of 32 bits come in words of another size.
     pub fn add_parts<W: Pod>(
         &mut self,
         circle: &Circle,

@@ -48,7 +48,7 @@ fn shard_of(path: &Path) -> Option<(usize, usize)> {
 /// Counts the shards of a split that are not among its files.
 ///
 /// # Errors
-/// If the files are not of one division, so that rows would be read twice.
+/// Fails if the files are not of one division, so that rows would be read twice.
 pub(super) fn missing_shards(files: &[PathBuf]) -> Result<usize, DataError> {
     let all = files.first().and_then(|first| shard_of(first)).map_or(1, |(_, all)| all);
     let mut numbers = BTreeSet::new();

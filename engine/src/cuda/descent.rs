@@ -25,7 +25,7 @@ impl Descent {
     /// Brings weights, gradient and the vectors of a plan to the GPU.
     ///
     /// # Errors
-    /// If the lengths differ, a library is missing or there is no memory.
+    /// Fails if the lengths differ, a library is missing or there is no memory.
     pub fn new(
         device: &Device,
         start: &[f32],
