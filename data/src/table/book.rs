@@ -99,6 +99,8 @@ pub(super) struct Lines {
     writer: csv::Writer<Vec<u8>>,
     row: u32,
     cells: Vec<String>,
+    /// Columns of the header, to which shorter rows are filled up: a sheet does not store the gaps at their ends.
+    width: usize,
     /// Rows with at least two cells.
     filled: usize,
     /// Rows with more columns than are read, and the most that one has.
@@ -131,7 +133,18 @@ impl Lines {
         let has_commas = false;
         let has_points = false;
         let cells = Vec::new();
-        Self { writer, row: 0, cells, filled: 0, wide: 0, widest: 0, commas, has_commas, has_points }
+        Self {
+            writer,
+            row: 0,
+            cells,
+            width: 0,
+            filled: 0,
+            wide: 0,
+            widest: 0,
+            commas,
+            has_commas,
+            has_points,
+        }
     }
 
     /// A text, with a decimal point if it is a number.
@@ -170,7 +183,16 @@ impl Lines {
         if !self.cells.is_empty() {
             self.wide += usize::from(self.cells.len() > COLUMNS_MAX);
             self.widest = self.widest.max(self.cells.len());
-            self.filled += usize::from(self.cells.iter().filter(|cell| !cell.is_empty()).count() > 1);
+            let values = self.cells.iter().filter(|cell| !cell.is_empty()).count();
+            if values > 1 {
+                self.filled += 1;
+                // A header has few gaps, and is far wider than a title above it.
+                if 2 * values > self.cells.len() && (2 * self.width..=COLUMNS_MAX).contains(&self.cells.len())
+                {
+                    self.width = self.cells.len();
+                }
+                self.cells.resize(self.cells.len().max(self.width), String::new());
+            }
             self.writer.write_record(&self.cells).expect("memory takes every record");
             self.cells.clear();
         }
