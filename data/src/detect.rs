@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::formats::FORMATS;
-use super::table::{self, SplitTables, TableKeys, TableSource};
+use super::table::{self, SplitTables, TableKeys, TableSource, stem};
 use super::{DataError, FolderKey, Source, Split, TextKey, csv, folder, leaf, text};
 
 /// Layouts that are looked for beside those of [`FORMATS`].
@@ -124,10 +124,6 @@ pub fn detect_plain(path: &Path) -> Result<Source, DataError> {
     let label = named.or(columns.last()).cloned().unwrap_or_default();
     let path = path.to_owned();
     Ok(Source::Csv { path, test: None, label, key: None, header: true, classes: None, mean: None, std: None })
-}
-
-fn stem(path: &Path) -> String {
-    path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// A text, or a table that a spreadsheet has saved as one.

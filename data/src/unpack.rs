@@ -18,9 +18,19 @@ pub(crate) struct Unpacked<R> {
     in_parts: bool,
 }
 
+/// Most bytes that a packed file of this size may become.
+pub(crate) fn most_unpacked(packed: u64) -> u64 {
+    SMALL.max(packed.saturating_mul(RATIO))
+}
+
 /// Whether a file of this size becomes more than any data does.
 pub(crate) fn is_endless(packed: u64, unpacked: u64) -> bool {
-    unpacked > SMALL && unpacked / RATIO > packed
+    unpacked > most_unpacked(packed)
+}
+
+/// Complaint about a file that [`is_endless`].
+pub(crate) fn too_large() -> String {
+    format!("becomes more than {RATIO} times its size when unpacked, as no data do")
 }
 
 impl<R: Read> Unpacked<R> {
@@ -41,10 +51,7 @@ impl<R: Read> Read for Unpacked<R> {
         })?;
         self.bytes += read as u64;
         if !self.in_parts && is_endless(self.decoder.get_ref().bytes, self.bytes) {
-            let said = format!(
-                "becomes more than {RATIO} times its size when unpacked, as no data do: unpack it first if it is \
-                 right so"
-            );
+            let said = format!("{}: unpack it first if it is right so", too_large());
             return Err(Error::new(ErrorKind::FileTooLarge, said));
         }
         Ok(read)

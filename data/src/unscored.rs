@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use spec::schema::{Content, ImageSchema, Schema, TextSchema};
@@ -116,32 +117,35 @@ impl NewImages {
         let mut files =
             if path.is_dir() { folder::images(path, &mut BTreeMap::new())? } else { vec![path.to_owned()] };
         files.sort_by_key(|file| file.parent() != Some(path));
+        let mut passed_over = 0;
         if path.is_dir() {
             let shards = parquet_files(path, PARQUET_DEPTH)?;
             // A data set's page may show some of its images.
             if files.is_empty() || Parquet::default().has_images(&shards) {
-                files = shards;
+                passed_over = std::mem::replace(&mut files, shards).len();
             }
         }
         match files.first().map(|file| is_parquet(file)) {
             None => Err(DataError::missing(path, "an image")),
             Some(true) => {
                 let rows = Parquet::default().rows_in(files)?;
-                Self::decode(&rows, schema, &|index| {
+                Self::decode(&rows, schema, passed_over, &|index| {
                     let (file, row) = rows.origin(index);
                     format!("{}#{row}", shown(file))
                 })
             }
             Some(false) => {
                 let files = Files(files);
-                Self::decode(&files, schema, &|index| shown(&files.0[index]))
+                Self::decode(&files, schema, passed_over, &|index| shown(&files.0[index]))
             }
         }
     }
 
+    /// Decodes images; `passed_over` others lie beside their Parquet files.
     fn decode(
         images: &impl Encoded,
         schema: &ImageSchema,
+        passed_over: usize,
         name: &dyn Fn(usize) -> String,
     ) -> Result<Self, DataError> {
         let frame = Frame::of_schema(schema);
@@ -152,6 +156,9 @@ impl NewImages {
         let mut line = format!("{} images of {shape}", names.len());
         if !bad.is_empty() {
             line += &["; warning: cannot be read: ", &bad.join(", ")].concat();
+        }
+        if passed_over > 0 {
+            let _ = write!(line, "; warning: {passed_over} beside the Parquet files are not scored");
         }
         let inputs = Dataset::new(DatasetParts {
             info: DataInfo::Images { channels, height, width, classes: schema.classes.len() },

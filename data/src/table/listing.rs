@@ -27,7 +27,7 @@ pub(crate) fn is_parquet(path: &Path) -> bool {
 }
 
 /// Name of a file without its ending.
-pub(super) fn stem(path: &Path) -> String {
+pub(crate) fn stem(path: &Path) -> String {
     path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
 }
 

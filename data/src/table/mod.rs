@@ -34,7 +34,7 @@ pub use score::{NewRows, Scored};
 pub use sheet::Sheet;
 pub use spec::Predicts;
 
-pub(crate) use listing::{ENDINGS, SplitTables, files, is_parquet};
+pub(crate) use listing::{ENDINGS, SplitTables, files, is_parquet, stem};
 pub(crate) use load::{Rows, Tables};
 pub(crate) use tabs::is_table;
 pub(crate) use text::decode;

@@ -7,23 +7,26 @@ use super::{
     layout::too_wide,
 };
 use crate::{
-    parquet_file::{check_dictionary, gave_up},
+    parquet_file::{CheckedFile, gave_up},
     picture::guarded,
     unpack::is_endless,
 };
 use bytes::Bytes;
 use calamine::Data;
 use parquet::{
-    basic::{LogicalType, TimeUnit},
+    basic::{LogicalType, Repetition, TimeUnit},
     errors::ParquetError,
-    file::reader::{FileReader, SerializedFileReader},
-    record::Field,
-    schema::types::TypePtr,
+    record::{Field, reader::TreeBuilder},
+    schema::types::{SchemaDescPtr, SchemaDescriptor, Type, TypePtr},
 };
 use spec::schema::COLUMNS_MAX;
+use std::sync::Arc;
 
 /// Beginning of the name under which pandas saves the numbers of rows.
 const INDEX: &str = "__index_level_";
+
+/// Most digits behind the point of a decimal, and most of its bytes; Arrow has 76 digits.
+const DIGITS_MAX: usize = 255;
 
 /// Tells whether these are the first bytes of a Parquet file; a text may begin with the same letters.
 pub(super) fn is_parquet(bytes: &[u8]) -> bool {
@@ -33,7 +36,7 @@ pub(super) fn is_parquet(bytes: &[u8]) -> bool {
 /// Files that hold the rows of one table, in their order.
 #[derive(Default)]
 pub(super) struct TableShards {
-    files: Vec<SerializedFileReader<Bytes>>,
+    files: Vec<CheckedFile>,
     /// Bytes of all files, and of their cells at least.
     packed: u64,
     size: u64,
@@ -43,7 +46,7 @@ impl TableShards {
     /// Adds the content of a file.
     pub(super) fn add(&mut self, bytes: Vec<u8>) -> Result<(), Refusal> {
         self.packed += bytes.len() as u64;
-        let opened = guarded(|| SerializedFileReader::new(Bytes::from(bytes)));
+        let opened = guarded(|| CheckedFile::open(Bytes::from(bytes)));
         let file = opened.unwrap_or_else(gave_up).map_err(broken)?;
         let width = file.metadata().file_metadata().schema_descr().num_columns();
         if width > COLUMNS_MAX {
@@ -53,18 +56,11 @@ impl TableShards {
             return Err(Refusal::new("header", "has other columns than the first file of its split"));
         }
         let groups = file.metadata().row_groups().iter();
+        let stored = groups.map(|group| group.total_byte_size().unsigned_abs()).fold(0, u64::saturating_add);
         // A cell takes two bytes at least.
-        let sizes = groups
-            .map(|group| group.total_byte_size().max(group.num_rows().saturating_mul(2 * width as i64)));
-        self.size = self.size.saturating_add(sizes.fold(0, i64::saturating_add).unsigned_abs());
+        let cells = file.rows().saturating_mul(2 * width.max(1) as u64);
+        self.size = self.size.saturating_add(stored.max(cells));
         check(self.packed, self.size)?;
-        let dictionaries = || {
-            (0..file.num_row_groups()).try_for_each(|group| {
-                let group = file.get_row_group(group)?;
-                (0..width).try_for_each(|column| check_dictionary(&*group, column))
-            })
-        };
-        guarded(dictionaries).unwrap_or_else(gave_up).map_err(broken)?;
         self.files.push(file);
         Ok(())
     }
@@ -76,21 +72,26 @@ impl TableShards {
     }
 
     fn rows(&self, commas: bool) -> Result<Lines, Refusal> {
-        let is_kept = |name: &str| !name.starts_with(INDEX);
         let mut lines = Lines::new(commas);
         for (at, name) in
-            (0..).zip(self.files.iter().take(1).flat_map(names)).filter(|(_, name)| is_kept(name))
+            (0..).zip(self.files.iter().take(1).flat_map(names)).filter(|(_, name)| !name.starts_with(INDEX))
         {
             lines.put(0, at, &Data::String(name.to_owned()));
         }
         let mut numbers = 1..;
         for file in &self.files {
-            for (row, number) in file.get_row_iter(None).map_err(broken)?.zip(&mut numbers) {
-                let cells = (0..).zip(columns(file)).zip(row.map_err(broken)?.into_columns());
-                for ((at, column), (_, field)) in cells.filter(|((_, column), _)| is_kept(column.name())) {
-                    lines.put(number, at, &cell(field, column));
+            let plain: Vec<(u32, &TypePtr)> =
+                (0..).zip(columns(file)).filter(|(_, column)| is_plain(column)).collect();
+            let schema = schema_of(plain.iter().map(|(_, column)| Arc::clone(column)).collect())?;
+            for group in file.groups() {
+                let rows = TreeBuilder::new().as_iter(Arc::clone(&schema), &group).map_err(broken)?;
+                for (row, number) in rows.zip(&mut numbers) {
+                    for ((at, column), (_, field)) in plain.iter().zip(row.map_err(broken)?.into_columns()) {
+                        check_digits(&field)?;
+                        lines.put(number, *at, &cell(field, column));
+                    }
+                    check(self.packed, lines.bytes())?;
                 }
-                check(self.packed, lines.bytes())?;
             }
         }
         lines.end();
@@ -98,11 +99,23 @@ impl TableShards {
     }
 }
 
-fn columns(file: &SerializedFileReader<Bytes>) -> &[TypePtr] {
+fn columns(file: &CheckedFile) -> &[TypePtr] {
     file.metadata().file_metadata().schema().get_fields()
 }
 
-fn names(file: &SerializedFileReader<Bytes>) -> impl Iterator<Item = &str> {
+/// Tells whether a column has at most one value a row, and is no number of the row.
+fn is_plain(column: &Type) -> bool {
+    let is_single = column.is_primitive() && column.get_basic_info().repetition() != Repetition::REPEATED;
+    is_single && !column.name().starts_with(INDEX)
+}
+
+/// A schema by which these columns alone are read.
+fn schema_of(columns: Vec<TypePtr>) -> Result<SchemaDescPtr, Refusal> {
+    let root = Type::group_type_builder("schema").with_fields(columns).build().map_err(broken)?;
+    Ok(Arc::new(SchemaDescriptor::new(Arc::new(root))))
+}
+
+fn names(file: &CheckedFile) -> impl Iterator<Item = &str> {
     columns(file).iter().map(|column| column.name())
 }
 
@@ -116,6 +129,19 @@ fn check(packed: u64, size: u64) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::new("size", "becomes too large when unpacked: save the table as CSV"))
+}
+
+/// Refuses a decimal that would take long to spell out.
+fn check_digits(field: &Field) -> Result<(), Refusal> {
+    match field {
+        Field::Decimal(number) if number.data().len().max(number.scale() as usize) > DIGITS_MAX => {
+            Err(Refusal::new(
+                "size",
+                format!("has a decimal of more than {DIGITS_MAX} digits: save it as a float"),
+            ))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn cell(field: Field, column: &TypePtr) -> Data {

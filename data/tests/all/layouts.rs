@@ -219,7 +219,7 @@ fn a_table_in_parquet_is_the_same_as_in_text() {
     let with_dates = TableKeys { only: vec!["crp".into(), "seen".into()], ..TableKeys::default() };
     for keys in [TableKeys::default(), with_dates] {
         let due = read_with(&fixture("tables/ward.csv"), &keys).unwrap();
-        for writer in ["pandas", "gzip", "polars"] {
+        for writer in ["pandas", "gzip", "polars", "fastparquet", "duckdb", "delta-1", "delta-2"] {
             let both = read_with(&fixture(&format!("tables/{writer}.parquet")), &keys).unwrap();
             assert_eq!(
                 (digests(&both), both.train.schema()),
@@ -227,6 +227,14 @@ fn a_table_in_parquet_is_the_same_as_in_text() {
                 "{writer}"
             );
         }
+    }
+}
+
+#[test]
+fn a_last_column_that_is_mostly_empty_is_read_as_in_text() {
+    let due = digests(&read(&fixture("tables/notes.csv")));
+    for ending in ["parquet", "xlsx"] {
+        assert_eq!(digests(&read(&fixture(&format!("tables/notes.{ending}")))), due, "{ending}");
     }
 }
 
@@ -327,6 +335,22 @@ fn images_in_parquet_are_scored_by_file_and_row() {
     assert_eq!(new.inputs().batch(&rows, None).inputs, train.batch(&rows, None).inputs);
     let table = String::from_utf8(new.with_columns(&[], &|_| Vec::new())).unwrap();
     assert_eq!(table.lines().last(), Some("train-00000-of-00001.parquet#20"));
+}
+
+#[test]
+fn images_beside_those_in_parquet_are_named_as_not_scored() {
+    let train = read(&fixture("cat-dog")).train;
+    let folder = pictures("CLASS/N", [""; 2]);
+    put(
+        &folder.path().join("new.parquet"),
+        fs::read(fixture("cat-dog/train-00000-of-00001.parquet")).unwrap(),
+    );
+    let new = Unscored::read(folder.path(), &TableKeys::default(), train.schema().unwrap(), 1).unwrap();
+    let line = new.inputs().line().unwrap();
+    assert!(
+        line.starts_with("21 images") && line.ends_with("beside the Parquet files are not scored"),
+        "{line}"
+    );
 }
 
 #[test]

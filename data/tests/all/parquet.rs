@@ -70,6 +70,20 @@ fn a_dictionary_that_claims_too_many_values_is_refused_unread() {
 }
 
 #[test]
+fn files_that_unpack_without_end_are_refused() {
+    for name in ["page", "prefixes", "rows"] {
+        let bytes =
+            std::fs::read(parquet_fixture().with_file_name(format!("endless/{name}.parquet"))).unwrap();
+        let folder = TempDir::new().unwrap();
+        std::fs::write(folder.path().join("train.parquet"), &bytes).unwrap();
+        let message = fault(&source(folder.path(), None, None), Split::Train);
+        assert!(message.contains("500 times its size"), "{name}: {message}");
+        let message = data::Sheet::read(bytes, &data::TableKeys::default()).err().unwrap().to_string();
+        assert!(message.contains("when unpacked"), "{name}: {message}");
+    }
+}
+
+#[test]
 fn an_undecodable_picture_is_named_by_file_and_row() {
     let mut bytes = std::fs::read(parquet_fixture().join("test-00000-of-00001.parquet")).unwrap();
     // The file is not compressed; row 1 is the first PNG in it.

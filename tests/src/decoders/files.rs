@@ -299,10 +299,11 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
             let texts = of(&["\"abc\""; 12].join(", "), &["\"d\""; 12].join(", "));
             vec![of(&numbers, &["1"; 12].join(", ")).into_bytes(), texts.into_bytes()]
         }
-        // A reader of Parquet needs a writer's file: the fixture of the worker's tests.
+        // A reader of Parquet needs a writer's file: those of pyarrow, in each codec and encoding.
         _ => {
             let file = "../data/tests/fixtures/parquet/test-00000-of-00001.parquet";
-            fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).into_iter().collect()
+            let fixture = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(file));
+            fixture.into_iter().chain(files_in("parquet")).collect()
         }
     }
 }

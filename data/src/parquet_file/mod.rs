@@ -1,90 +1,65 @@
-//! Single columns of a Parquet file, which nobody trusts: its footer is compared with its length, and a decoder that
-//! panics is an error.
+//! Parquet files, which nobody trusts: [`CheckedFile`] compares what one claims with its length, and a decoder that panics
+//! is an error. [`ParquetFile`] reads single columns, for images.
 //!
-//! Two columns are read, so the plain column reader does; arrow would be a large dependency for that.
+//! The plain readers of `parquet` do for these and for tables; arrow would be a large dependency.
+
+mod checked;
+mod delta;
+mod footer;
+mod header;
+mod pages;
+mod thrift;
+
+pub(crate) use checked::CheckedFile;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use parquet::basic::{ConvertedType, Type};
-use parquet::column::page::Page;
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl};
 use parquet::data_type::{ByteArray, DataType};
 use parquet::errors::ParquetError;
-use parquet::file::metadata::RowGroupMetaData;
-use parquet::file::reader::{FileReader, RowGroupReader, SerializedFileReader};
+use parquet::file::reader::RowGroupReader;
 use parquet::schema::types::ColumnDescPtr;
 
 use crate::images::MAX_CLASSES;
-use crate::unpack::is_endless;
+use crate::unpack::{is_endless, too_large};
 use crate::{DataError, picture};
+use pages::VALUE_BYTES;
 
 /// Records that one call to the column reader asks for.
 const CHUNK: usize = 1024;
 
-/// Error that reports a panic of the decoder.
-pub(crate) fn gave_up<T>() -> Result<T, ParquetError> {
-    Err(ParquetError::General("the Parquet decoder broke down".into()))
+fn refusal(problem: impl Into<String>) -> ParquetError {
+    ParquetError::General(problem.into())
 }
 
-/// Refuses a column whose dictionary claims more values than it has bits: the decoder makes room for them unread.
-pub(crate) fn check_dictionary(group: &dyn RowGroupReader, column: usize) -> Result<(), ParquetError> {
-    match group.get_column_page_reader(column)?.get_next_page()? {
-        Some(Page::DictionaryPage { buf, num_values, .. }) if num_values as usize / 8 > buf.len() => {
-            Err(ParquetError::General(format!("a dictionary of {num_values} values in {} bytes", buf.len())))
-        }
-        _ => Ok(()),
-    }
+/// Error that reports a panic of the decoder.
+pub(crate) fn gave_up<T>() -> Result<T, ParquetError> {
+    Err(refusal("the Parquet decoder broke down"))
 }
 
 /// One open file.
 pub(crate) struct ParquetFile {
     path: PathBuf,
-    reader: SerializedFileReader<File>,
+    reader: CheckedFile,
 }
 
 impl ParquetFile {
     pub(crate) fn open(path: &Path) -> Result<Self, DataError> {
         let file = File::open(path).map_err(DataError::read(path))?;
-        let length = file.metadata().map_err(DataError::read(path))?.len();
-        let opened = picture::guarded(|| SerializedFileReader::new(file)).unwrap_or_else(gave_up);
+        let opened = picture::guarded(|| CheckedFile::open(file)).unwrap_or_else(gave_up);
         let reader = opened.map_err(|e| DataError::malformed(path, e.to_string(), "a Parquet file"))?;
-        let file = Self { path: path.to_owned(), reader };
-        file.check_extents(length)?;
-        Ok(file)
-    }
-
-    /// The decoder trusts the footer's offsets and sizes, so they are compared with the file first.
-    fn check_extents(&self, length: u64) -> Result<(), DataError> {
-        for chunk in self.reader.metadata().row_groups().iter().flat_map(RowGroupMetaData::columns) {
-            let start = chunk.dictionary_page_offset().unwrap_or_else(|| chunk.data_page_offset());
-            let end = start.checked_add(chunk.compressed_size());
-            let inside = |at: i64| u64::try_from(at).is_ok_and(|at| at <= length);
-            if !(inside(start) && end.is_some_and(|end| end >= start && inside(end))) {
-                let problem = format!("column {} lies outside the file", chunk.column_path().string());
-                return Err(DataError::malformed(
-                    &self.path,
-                    problem,
-                    format!("offsets within {length} bytes"),
-                ));
-            }
-            let [packed, unpacked] = [chunk.compressed_size(), chunk.uncompressed_size()]
-                .map(|size| u64::try_from(size).unwrap_or(0));
-            if is_endless(packed, unpacked) {
-                let problem =
-                    format!("column {} becomes {unpacked} bytes when unpacked", chunk.column_path().string());
-                return Err(DataError::malformed(
-                    &self.path,
-                    problem,
-                    format!("hardly more than its {packed}"),
-                ));
-            }
-        }
-        Ok(())
+        Ok(Self { path: path.to_owned(), reader })
     }
 
     fn broken(&self, error: &ParquetError) -> DataError {
         DataError::malformed(&self.path, error.to_string(), "a sound Parquet file")
+    }
+
+    /// Checks the bytes of what is read: a few in the file may stand for any number of equal values.
+    fn check_held(&self, bytes: u64) -> Result<(), DataError> {
+        if is_endless(self.reader.size(), bytes) { Err(self.broken(&refusal(too_large()))) } else { Ok(()) }
     }
 
     /// A complete column has as many values as the footer says.
@@ -140,13 +115,14 @@ impl ParquetFile {
     /// Up to `most` values of a byte column.
     pub(crate) fn bytes(&self, column: usize, most: usize) -> Result<Vec<ByteArray>, DataError> {
         let mut values = Vec::new();
-        for group in 0..self.reader.num_row_groups() {
+        for group in self.reader.groups() {
             if values.len() < most
-                && let ColumnReader::ByteArrayColumnReader(reader) = self.chunk(group, column)?
+                && let ColumnReader::ByteArrayColumnReader(reader) = self.chunk(&group, column)?
             {
                 self.drain(reader, most, &mut values)?;
             }
         }
+        self.check_held(values.iter().map(|value| value.len() as u64).sum())?;
         if most == usize::MAX {
             self.check_count(values.len())?;
         }
@@ -155,8 +131,8 @@ impl ParquetFile {
 
     pub(crate) fn labels(&self, column: usize) -> Result<Vec<u32>, DataError> {
         let mut labels: Vec<i64> = Vec::new();
-        for group in 0..self.reader.num_row_groups() {
-            match self.chunk(group, column)? {
+        for group in self.reader.groups() {
+            match self.chunk(&group, column)? {
                 ColumnReader::Int64ColumnReader(reader) => self.drain(reader, usize::MAX, &mut labels)?,
                 ColumnReader::Int32ColumnReader(reader) => {
                     let mut narrow = Vec::new();
@@ -177,12 +153,9 @@ impl ParquetFile {
         labels.into_iter().enumerate().map(check).collect()
     }
 
-    fn chunk(&self, group: usize, column: usize) -> Result<ColumnReader, DataError> {
-        let open = || {
-            let group = self.reader.get_row_group(group)?;
-            check_dictionary(&*group, column)?;
-            group.get_column_reader(column)
-        };
+    fn chunk(&self, group: &dyn RowGroupReader, column: usize) -> Result<ColumnReader, DataError> {
+        self.check_held(self.reader.rows().saturating_mul(VALUE_BYTES))?;
+        let open = || group.get_column_reader(column);
         picture::guarded(open).unwrap_or_else(gave_up).map_err(|e| self.broken(&e))
     }
 

@@ -1,0 +1,134 @@
+//! A Parquet file whose footer and pages are checked before the decoder of `parquet` sees them.
+//!
+//! That decoder makes room for whatever a file claims, so that some kilobytes can cost gigabytes. Here one pass over a
+//! file may unpack to as much as a gzip file of its size.
+
+use std::sync::Arc;
+
+use parquet::{
+    bloom_filter::Sbbf,
+    column::page::PageReader,
+    errors::Result,
+    file::{
+        metadata::{ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData},
+        reader::{ChunkReader, RowGroupReader},
+    },
+    record::reader::RowIter,
+    schema::types::Type,
+};
+
+use super::{
+    footer,
+    pages::{CheckedPages, ReadAt, UnpackBudget},
+    refusal,
+};
+
+/// Bytes behind the footer: its length, and `PAR1`.
+const TAIL: u64 = 8;
+
+/// A file with a sound footer.
+pub(crate) struct CheckedFile {
+    read: ReadAt,
+    size: u64,
+    metadata: ParquetMetaData,
+}
+
+impl CheckedFile {
+    /// Reads the footer.
+    pub(crate) fn open(source: impl ChunkReader + 'static) -> Result<Self> {
+        let size = source.len();
+        let read: ReadAt = Arc::new(move |start, length| source.get_bytes(start, length));
+        let metadata = read_footer(&read, size)?;
+        check_extents(&metadata, size)?;
+        Ok(Self { read, size, metadata })
+    }
+
+    pub(crate) fn metadata(&self) -> &ParquetMetaData {
+        &self.metadata
+    }
+
+    /// Bytes of the file.
+    pub(crate) fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Rows that the groups claim to have.
+    pub(crate) fn rows(&self) -> u64 {
+        self.metadata.row_groups().iter().map(|group| group.num_rows() as u64).fold(0, u64::saturating_add)
+    }
+
+    /// Groups of rows, for one pass over the file.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = CheckedGroup<'_>> {
+        let budget = Arc::new(UnpackBudget::of(self.size));
+        self.metadata.row_groups().iter().map(move |metadata| CheckedGroup {
+            read: &self.read,
+            metadata,
+            budget: Arc::clone(&budget),
+        })
+    }
+}
+
+fn read_footer(read: &ReadAt, size: u64) -> Result<ParquetMetaData> {
+    let missing = || refusal("the footer is missing or cut off");
+    let end = size.checked_sub(TAIL).ok_or_else(missing)?;
+    let length = match read(end, TAIL as usize)?[..] {
+        [a, b, c, d, b'P', b'A', b'R', b'1'] => u32::from_le_bytes([a, b, c, d]),
+        [.., b'P', b'A', b'R', b'E'] => return Err(refusal("it is encrypted")),
+        _ => return Err(missing()),
+    };
+    let bytes = read(end.checked_sub(length.into()).ok_or_else(missing)?, length as usize)?;
+    footer::check(&bytes).ok_or_else(|| refusal("the footer is damaged"))?;
+    ParquetMetaDataReader::decode_metadata(&bytes)
+}
+
+/// Checks that the columns lie inside the file and have room beside each other.
+fn check_extents(metadata: &ParquetMetaData, size: u64) -> Result<()> {
+    let mut stored = 0;
+    for group in metadata.row_groups() {
+        if group.num_rows() < 0 {
+            return Err(refusal(format!("a group of {} rows", group.num_rows())));
+        }
+        for chunk in group.columns() {
+            let (start, length) = chunk.byte_range();
+            stored += length;
+            if start.saturating_add(length).max(stored) > size {
+                return Err(refusal(format!(
+                    "column {} lies outside the file",
+                    chunk.column_path().string()
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A group of rows whose pages are [`CheckedPages`].
+pub(crate) struct CheckedGroup<'a> {
+    read: &'a ReadAt,
+    metadata: &'a RowGroupMetaData,
+    budget: Arc<UnpackBudget>,
+}
+
+impl RowGroupReader for CheckedGroup<'_> {
+    fn metadata(&self) -> &RowGroupMetaData {
+        self.metadata
+    }
+
+    fn num_columns(&self) -> usize {
+        self.metadata.num_columns()
+    }
+
+    fn get_column_page_reader(&self, column: usize) -> Result<Box<dyn PageReader>> {
+        let chunk = self.metadata.column(column);
+        let rows = self.metadata.num_rows() as u64;
+        Ok(Box::new(CheckedPages::new(Arc::clone(self.read), chunk, rows, Arc::clone(&self.budget))))
+    }
+
+    fn get_column_bloom_filter(&self, _column: usize) -> Option<&Sbbf> {
+        None
+    }
+
+    fn get_row_iter(&self, projection: Option<Type>) -> Result<RowIter<'_>> {
+        RowIter::from_row_group(projection, self)
+    }
+}

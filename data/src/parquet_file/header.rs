@@ -1,0 +1,112 @@
+//! Headers of Parquet's pages, after `PageHeader` of the format's `parquet.thrift`.
+//!
+//! The reader of `parquet` is not used: it passes over as many elements as a list in a header claims, even where the file
+//! has ended.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use parquet::{basic::Encoding, column::page::Page};
+
+use super::thrift::{FALSE, I32, STRUCT, TRUE, fields, signed, skip};
+
+/// Field of `PageHeader` with the bytes of the page in the file.
+const STORED_SIZE: i64 = 3;
+// Fields of `PageHeader` of which one describes the page.
+const DATA: i64 = 5;
+const DICTIONARY: i64 = 7;
+const DATA_V2: i64 = 8;
+
+/// Numbers and truth values of a structure, from its first field on.
+type Numbers = [Option<u32>; 7];
+
+/// Header of a page.
+pub(super) struct PageHeader {
+    /// The page, without its bytes.
+    pub(super) page: Page,
+    /// Place of its bytes, from the beginning of the header.
+    pub(super) content: Range<usize>,
+}
+
+/// Reads the header with which bytes begin; `None` if it is damaged or cut off.
+pub(super) fn read_header(stored: &[u8]) -> Option<PageHeader> {
+    let mut rest = stored;
+    let mut size = None;
+    let mut described = None;
+    fields(&mut rest, &[], &mut |bytes, field, kind| {
+        match (field, kind) {
+            (STORED_SIZE, I32) => size = u32::try_from(signed(bytes)?).ok(),
+            (DATA | DICTIONARY | DATA_V2, STRUCT) => described = Some((field, numbers(bytes)?)),
+            _ => skip(bytes, kind)?,
+        }
+        Some(())
+    })?;
+    let start = stored.len() - rest.len();
+    let buf = Bytes::new();
+    let page = match described? {
+        (DATA, [values, code, definitions, repetitions, ..]) => Page::DataPage {
+            buf,
+            num_values: values?,
+            encoding: encoding(code?)?,
+            def_level_encoding: encoding(definitions?)?,
+            rep_level_encoding: encoding(repetitions?)?,
+            statistics: None,
+        },
+        (DICTIONARY, [values, code, ..]) => {
+            Page::DictionaryPage { buf, num_values: values?, encoding: encoding(code?)?, is_sorted: false }
+        }
+        (_, [values, nulls, rows, code, definitions, repetitions, is_packed]) => Page::DataPageV2 {
+            buf,
+            num_values: values?,
+            encoding: encoding(code?)?,
+            num_nulls: nulls?,
+            num_rows: rows?,
+            def_levels_byte_len: definitions?,
+            rep_levels_byte_len: repetitions?,
+            is_compressed: is_packed != Some(0),
+            statistics: None,
+        },
+    };
+    Some(PageHeader { page, content: start..start + size? as usize })
+}
+
+fn numbers(bytes: &mut &[u8]) -> Option<Numbers> {
+    let mut numbers = Numbers::default();
+    fields(bytes, &[], &mut |bytes, field, kind| {
+        match (usize::try_from(field - 1).ok().and_then(|at| numbers.get_mut(at)), kind) {
+            (Some(number), I32) => *number = u32::try_from(signed(bytes)?).ok(),
+            (Some(number), TRUE | FALSE) => *number = Some((kind == TRUE).into()),
+            _ => skip(bytes, kind)?,
+        }
+        Some(())
+    })?;
+    Some(numbers)
+}
+
+fn encoding(code: u32) -> Option<Encoding> {
+    Encoding::VARIANTS.iter().copied().find(|encoding| *encoding as u32 == code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A dictionary of one value in two bytes, with these fields at the end of its header.
+    fn dictionary(more: &[u8]) -> Vec<u8> {
+        [&[0x15, 4, 0x15, 4, 0x15, 4, 0x4c, 0x15, 2, 0x15, 0, 0], more, b"\0abc"].concat()
+    }
+
+    #[test]
+    fn a_header_says_where_its_page_is() {
+        let stored = dictionary(&[]);
+        let PageHeader { page, content } = read_header(&stored).unwrap();
+        assert_eq!((page.num_values(), &stored[content]), (1, &b"ab"[..]));
+    }
+
+    #[test]
+    fn a_list_that_claims_more_elements_than_there_are_bytes_is_damage() {
+        for kind in [0xf1, 0xf7] {
+            assert!(read_header(&dictionary(&[0x29, kind, 0xff, 0xff, 0xff, 0xff, 7])).is_none());
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Thrift's compact protocol, in which Parquet has its footer and the headers of its pages.
+//!
+//! Each function takes a value off the front of its bytes, and gives `None` if that is damaged or cut off. Every element
+//! of a list takes a byte at least, so that time follows the bytes and not what they claim.
+
+/// Most levels of structures and lists.
+const DEPTH_MAX: usize = 64;
+
+// Types of the protocol.
+pub(super) const TRUE: u8 = 1;
+pub(super) const FALSE: u8 = 2;
+const BYTE: u8 = 3;
+const I16: u8 = 4;
+pub(super) const I32: u8 = 5;
+pub(super) const I64: u8 = 6;
+const DOUBLE: u8 = 7;
+pub(super) const BINARY: u8 = 8;
+pub(super) const LIST: u8 = 9;
+const SET: u8 = 10;
+pub(super) const STRUCT: u8 = 12;
+
+/// An integer without a sign (ULEB128); Parquet's delta encodings have the same.
+pub(super) fn unsigned(bytes: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// An integer whose lowest bit is its sign (zigzag).
+pub(super) fn signed(bytes: &mut &[u8]) -> Option<i64> {
+    unsigned(bytes).map(|value| (value >> 1) as i64 ^ -((value & 1) as i64))
+}
+
+/// Reader of a field's value, which is told its number and type.
+type ReadField<'a> = &'a mut dyn FnMut(&mut &[u8], i64, u8) -> Option<()>;
+
+/// Reads a structure whose first fields are of the `known` types.
+pub(super) fn fields(bytes: &mut &[u8], known: &[u8], read: ReadField<'_>) -> Option<()> {
+    let mut field = 0;
+    loop {
+        let header = *bytes.split_off_first()?;
+        let kind = header & 15;
+        if kind == 0 {
+            return Some(());
+        }
+        field = match header >> 4 {
+            0 => i64::from(signed(bytes)? as i16),
+            step => field + i64::from(step),
+        };
+        if usize::try_from(field - 1).ok().and_then(|at| known.get(at)).is_some_and(|due| *due != kind) {
+            return None;
+        }
+        read(bytes, field, kind)?;
+    }
+}
+
+/// Number and type of the elements of a list.
+pub(super) fn list_header(bytes: &mut &[u8]) -> Option<(u64, u8)> {
+    let header = *bytes.split_off_first()?;
+    let elements = if header >> 4 == 15 { unsigned(bytes)? } else { u64::from(header >> 4) };
+    Some((elements, header & 15))
+}
+
+/// Passes over a value. Footers and headers have neither maps nor lists of truth values.
+pub(super) fn skip(bytes: &mut &[u8], kind: u8) -> Option<()> {
+    skip_at(bytes, kind, 0)
+}
+
+fn skip_at(bytes: &mut &[u8], kind: u8, depth: usize) -> Option<()> {
+    let length = match kind {
+        TRUE | FALSE => 0,
+        BYTE => 1,
+        DOUBLE => 8,
+        BINARY => usize::try_from(unsigned(bytes)?).ok()?,
+        I16 | I32 | I64 => return unsigned(bytes).map(drop),
+        LIST | SET if depth < DEPTH_MAX => {
+            let (elements, kind) = list_header(bytes)?;
+            if matches!(kind, TRUE | FALSE) {
+                return None;
+            }
+            return (0..elements).try_for_each(|_| skip_at(bytes, kind, depth + 1));
+        }
+        STRUCT if depth < DEPTH_MAX => {
+            return fields(bytes, &[], &mut |bytes, _, kind| skip_at(bytes, kind, depth + 1));
+        }
+        _ => return None,
+    };
+    bytes.split_off(..length).map(drop)
+}
