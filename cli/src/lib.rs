@@ -211,6 +211,7 @@ mod tests {
             "privacy long-run --clip 1 --clients 100 --steps 10 --learning-rate 0.1 --smoothness 1 --noise 1 --rounds 2 --delta 1e-5 --published",
             "privacy verify ledger.jsonl --delta 1e-6 --claimed 2",
             "privacy audit --noise-multiplier 1 --rounds 2 --trials 100 --mutation no-clip",
+            "rule list --markdown",
             "rule show idea.py:Leash --json",
             "rule show --run a-1 --identity o.pem",
             "rule check idea.py:Leash --json",

@@ -1,6 +1,7 @@
-//! `starling rule …`: algorithms that people write in Python, and who may run them.
+//! `starling rule …`: the algorithms of the program, those that people write in Python, and who may run them.
 
 mod allow;
+mod list;
 mod python;
 mod rust;
 mod trial;
@@ -20,7 +21,7 @@ use proto::{digest::Digest, spec::RunSpec};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Shows, checks and allows algorithms that people write in Python.
+/// Lists algorithms; shows, checks and allows those that people write in Python.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -29,6 +30,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum What {
+    List(list::Args),
     /// Prints an algorithm's formulas, and the digest by which owners of workers allow it; JSON: an object with digest
     /// and program
     Show {
@@ -68,6 +70,7 @@ enum What {
 /// Does what was asked about algorithms.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     match args.what {
+        What::List(args) => list::main(&args),
         What::Show { rule, run, remote } => {
             let written = match (rule, run) {
                 (Some(rule), _) => Written::read(&rule)?,

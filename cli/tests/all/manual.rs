@@ -1,7 +1,6 @@
 //! The README and the pages under `docs/` against the program: commands that are shown work, and tables that
 //! follow from a registry name what is in it.
 
-use serde_json::Value;
 use std::{
     fs,
     net::TcpListener,
@@ -102,27 +101,15 @@ fn a_newcomer_can_copy_the_federation_of_the_readme() {
 }
 
 #[test]
-fn every_algorithm_has_its_row_and_its_keys() {
-    let page = read("docs/algorithms.md");
-    let mut rows: Vec<&str> = page.lines().filter(|line| line.matches(" | ").count() == 6).collect();
-    rows.retain(|row| row.starts_with("| `"));
-    for rule in algorithms::rules::RULES {
-        let row = rows.iter().find(|row| row.starts_with(&format!("| `{}` |", rule.name)));
-        let row = row.unwrap_or_else(|| panic!("docs/algorithms.md has no row for `{}`", rule.name));
-        for (key, default) in (rule.defaults)() {
-            if let Some((_, shown)) = row.split_once(&format!("`{key} = ")) {
-                let shown: Value = serde_json::from_str(shown.split('`').next().unwrap()).unwrap();
-                let narrow = |value: &Value| value.as_f64().map(|number| number as f32);
-                let is_same =
-                    shown == default || narrow(&shown).is_some_and(|shown| Some(shown) == narrow(&default));
-                assert!(is_same, "docs/algorithms.md, `{}`: `{key}` is {default} by default", rule.name);
-            }
-            let elsewhere = row.contains("| as `") || row.contains("the keys of the base");
-            let there = row.contains(&format!("`{key}")) || elsewhere;
-            assert!(there, "docs/algorithms.md, `{}`: `{key}` is missing", rule.name);
-        }
-    }
-    assert_eq!(rows.len(), algorithms::rules::RULES.len(), "a row without an algorithm");
+fn the_table_of_algorithms_is_the_one_that_the_program_prints() {
+    let printed = Command::new(STARLING).args(["rule", "list", "--markdown"]).output().unwrap().stdout;
+    let printed = String::from_utf8(printed).unwrap();
+    assert!(printed.lines().count() > algorithms::rules::RULES.len());
+    assert!(read("docs/algorithms.md").contains(&printed), "docs/algorithms.md must have:\n{printed}");
+}
+
+#[test]
+fn every_algorithm_of_peers_has_its_row() {
     let page = read("docs/decentralised.md");
     let cells = first_cells(&page).join(", ");
     for row in gossip::rules::RULES {
