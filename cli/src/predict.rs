@@ -14,12 +14,11 @@ use proto::spec::{
     DataSpec, ModelSpec,
     schema::{Content, TextSchema},
 };
+use spec::limits::SEQUENCE_MAX;
 use std::path::PathBuf;
 
 /// Column of what is predicted.
 const PREDICTION: &str = "prediction";
-/// Longest window that a run can have.
-const SEQUENCE_MAX: u32 = 65_536;
 
 /// Scores new rows, images or lines of a text with a trained model.
 ///
@@ -43,7 +42,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Characters that a model of text sees [default: `data.sequence` of its run, as its file has it; else 80]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SEQUENCE_MAX)))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=SEQUENCE_MAX as i64))]
     sequence: Option<u32>,
     #[command(flatten)]
     reading: Reading,
@@ -76,7 +75,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let schema = schema_of(path, &bytes)?.unwrap_or_else(|| TextSchema::plain().into());
     let network: ModelSpec = serde_json::from_str(network).map_err(|error| damaged(&error))?;
     let noted = notes.get("sequence").and_then(|text| text.parse().ok());
-    let noted = noted.filter(|sequence| (1..=SEQUENCE_MAX).contains(sequence));
+    let noted = noted.filter(|sequence| (1..=SEQUENCE_MAX as u32).contains(sequence));
     let sequence = args.sequence.or(noted).map_or(DataSpec::default().sequence, |sequence| sequence as usize);
     let rows = Unscored::read(&args.data, &args.reading.keys()?, &schema, sequence)
         .map_err(|error| Failure::new(Code::Data, error))?;

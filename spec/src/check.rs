@@ -213,7 +213,9 @@ fn check_model(spec: &RunSpec) -> Result<(), SpecError> {
 
 fn check_data(spec: &RunSpec) -> Result<(), SpecError> {
     spec.data.name.parse::<RunId>().map_err(|e| SpecError::new("data.name", e.to_string()))?;
-    require((2..=65_536).contains(&spec.data.sequence), "data.sequence", || "expected 2 to 65,536".into())?;
+    require((2..=limits::SEQUENCE_MAX).contains(&spec.data.sequence), "data.sequence", || {
+        format!("expected 2 to {}", limits::SEQUENCE_MAX)
+    })?;
     predicts::check(spec)?;
     let by_class = matches!(
         spec.data.partition,
