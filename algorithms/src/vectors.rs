@@ -29,6 +29,7 @@ pub fn end_to_end(vectors: &Vectors) -> Cow<'_, [f32]> {
 ///
 /// # Panics
 /// If the lengths differ: vectors of one run always have the model's length.
+#[inline(never)]
 pub fn axpy<S: Scalar>(y: &mut [S], a: S, x: &[S]) {
     assert_eq!(y.len(), x.len(), "axpy: lengths differ");
     for (y, x) in y.iter_mut().zip(x) {
@@ -37,10 +38,32 @@ pub fn axpy<S: Scalar>(y: &mut [S], a: S, x: &[S]) {
 }
 
 /// `y *= a`.
+#[inline(never)]
 pub fn scale<S: Scalar>(y: &mut [S], a: S) {
     for y in y {
         *y *= a;
     }
+}
+
+/// Sum of squares and largest magnitude; the sum is not finite if an element is not.
+pub fn squares_and_largest(block: &[f32]) -> (f64, f32) {
+    const LANES: usize = 16;
+    let mut squares = [0.0_f64; LANES];
+    let mut largest = [0.0_f32; LANES];
+    let (whole, rest) = block.as_chunks::<LANES>();
+    let mut look = |lane: usize, value: f32| {
+        squares[lane] += f64::from(value) * f64::from(value);
+        largest[lane] = if value.abs() > largest[lane] { value.abs() } else { largest[lane] };
+    };
+    for lanes in whole {
+        for (lane, value) in lanes.iter().enumerate() {
+            look(lane, *value);
+        }
+    }
+    for (lane, value) in rest.iter().enumerate() {
+        look(lane, *value);
+    }
+    (squares.iter().sum(), largest.iter().copied().fold(0.0, f32::max))
 }
 
 /// The named vector, or `d` zeros: an absent vector of client state is a zero one.

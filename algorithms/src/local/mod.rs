@@ -250,6 +250,7 @@ fn clip_factor<S: Scalar>(grad: &[S], clip: Option<S>) -> S {
 }
 
 /// L2 norm, accumulated in `f64` over blocks in a fixed order.
+#[inline(never)]
 pub fn norm<S: Scalar>(x: &[S]) -> f64 {
     let mut lanes = [0.0_f64; 8];
     let chunks = x.chunks_exact(8);

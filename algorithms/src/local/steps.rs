@@ -12,9 +12,18 @@ use std::{ops::DerefMut, sync::Arc};
 /// `M` holds weights and gradient: where another process computes gradients, memory that it sees, too.
 #[derive(Debug)]
 pub struct LocalSteps<S = f32, M = Vec<S>> {
-    start: Vector<S>,
     w: M,
     grad: M,
+    optimizer: LocalOptimizer<S>,
+}
+
+/// State of a local run beside weights and gradient, with the passes of a step.
+///
+/// It knows neither the memory nor the source of gradients, and the methods with passes are never inlined, so that all
+/// callers share the copy that is compiled for speed (`[profile.release.package]`).
+#[derive(Debug)]
+struct LocalOptimizer<S> {
+    start: Vector<S>,
     /// Point of the last pass, if not at `w`.
     probe: Vec<S>,
     /// `g₁` of a merge, `μ` of FedSMOO.
@@ -54,8 +63,69 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
     /// # Panics
     /// If the memory or a vector of the plan has another length than the model.
     pub fn within(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>, memory: [M; 2]) -> Self {
-        let d = model.len();
         let [mut w, grad] = memory;
+        let optimizer = LocalOptimizer::new(model, plan, size);
+        w.copy_from_slice(&optimizer.start);
+        assert_eq!(grad.len(), model.len(), "memory for the gradient: lengths differ");
+        Self { w, grad, optimizer }
+    }
+
+    /// The weights after the steps so far.
+    pub fn weights(&self) -> &[S] {
+        &self.w
+    }
+
+    /// Steps done.
+    pub fn steps(&self) -> u32 {
+        self.optimizer.steps
+    }
+
+    /// One step on one mini-batch. `gradient` overwrites its second argument by the gradient at its
+    /// first, and is called once or twice; what it measured at its first call is given back.
+    ///
+    /// # Errors
+    /// Those of `gradient`; the step is then not done.
+    pub fn step<T, E>(&mut self, mut gradient: impl FnMut(&[S], &mut [S]) -> Result<T, E>) -> Result<T, E> {
+        let Self { w, grad, optimizer } = self;
+        let measured = gradient(optimizer.first_point(w), grad)?;
+        optimizer.freeze(grad);
+        if optimizer.plan.probe.passes() > 1 {
+            gradient(optimizer.second_point(w, grad), grad)?;
+            optimizer.freeze(grad);
+        }
+        optimizer.update(w, grad);
+        Ok(measured)
+    }
+
+    /// The finished run, for [`crate::Algorithm::finish`].
+    pub fn finish(self) -> LocalRun<S> {
+        let Self { w, optimizer, .. } = self;
+        let mut carried = Vectors::new();
+        if let Probe::Dynamic { .. } = optimizer.plan.probe {
+            carried.insert(DUAL.to_owned(), Arc::new(optimizer.kept));
+        }
+        if let (Update::Amsgrad { .. }, Some(moments)) = (&optimizer.plan.update, optimizer.moments) {
+            carried.insert(SECOND.to_owned(), Arc::new(moments.largest));
+        }
+        if let Update::Own(own) = &optimizer.plan.update {
+            carried.extend(own.carried().cloned().zip(optimizer.carried.into_iter().map(Arc::new)));
+        }
+        LocalRun {
+            start: optimizer.start,
+            end: w.into(),
+            steps: optimizer.steps,
+            reach: optimizer.plan.update.reach(optimizer.steps),
+            lr: optimizer.size.lr,
+            carried,
+            start_loss: None,
+            personal: None,
+        }
+    }
+}
+
+impl<S: Scalar> LocalOptimizer<S> {
+    fn new(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>) -> Self {
+        let d = model.len();
         let start = plan.offset.as_ref().map_or_else(
             || Arc::clone(model),
             |offset| {
@@ -86,12 +156,8 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
                 Some(Moments { first: vec![S::ZERO; d], largest: second.clone(), second })
             }
         };
-        w.copy_from_slice(&start);
-        assert_eq!(grad.len(), d, "memory for the gradient: lengths differ");
         Self {
-            w,
             start,
-            grad,
             // A momentum keeps the last weights there.
             probe: vec![S::ZERO; if rolls { d } else { probes }],
             kept,
@@ -107,59 +173,20 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         }
     }
 
-    /// The weights after the steps so far.
-    pub fn weights(&self) -> &[S] {
-        &self.w
+    /// Point at which the first gradient of a step is taken.
+    #[inline(never)]
+    fn first_point<'a>(&'a mut self, w: &'a [S]) -> &'a [S] {
+        let Probe::Fixed(e) = &self.plan.probe else { return w };
+        place(&mut self.probe, w, S::ONE, e);
+        &self.probe
     }
 
-    /// Steps done.
-    pub fn steps(&self) -> u32 {
-        self.steps
-    }
-
-    /// One step on one mini-batch. `gradient` overwrites its second argument by the gradient at its
-    /// first, and is called once or twice; what it measured at its first call is given back.
-    ///
-    /// # Errors
-    /// Those of `gradient`; the step is then not done.
-    pub fn step<T, E>(&mut self, mut gradient: impl FnMut(&[S], &mut [S]) -> Result<T, E>) -> Result<T, E> {
-        let frozen = self.plan.frozen.clone();
-        let mut free = |w: &[S], grad: &mut [S]| {
-            let measured = gradient(w, grad)?;
-            let ranges = frozen.iter().flat_map(|ranges| ranges.iter());
-            ranges.for_each(|range| grad[range.clone()].fill(S::ZERO));
-            Ok(measured)
-        };
-        let measured = self.gradient(&mut free)?;
-        match self.plan.update {
-            Update::Sgd => self.plain(),
-            Update::Sparse { threshold } => {
-                self.plain();
-                shrink(&mut self.w, self.size.lr * threshold);
-            }
-            Update::HeavyBall { momentum } => self.heavy_ball(momentum),
-            Update::Nesterov { momentum } => self.nesterov(momentum),
-            Update::Amsgrad { .. } => self.amsgrad(),
-            Update::Adam { beta1, beta2, epsilon, decoupled } => self.adam(beta1, beta2, epsilon, decoupled),
-            Update::Own(_) => self.own(),
-        }
-        for range in frozen.iter().flat_map(|ranges| ranges.iter()) {
-            self.w[range.clone()].copy_from_slice(&self.start[range.clone()]);
-        }
-        self.steps += 1;
-        Ok(measured)
-    }
-
-    fn gradient<T, E>(&mut self, gradient: &mut impl FnMut(&[S], &mut [S]) -> Result<T, E>) -> Result<T, E> {
-        let Self { w, grad, probe, kept, .. } = self;
-        let (w, grad): (&[S], &mut [S]) = (w, grad);
-        if let Probe::Fixed(e) = &self.plan.probe {
-            place(probe, w, S::ONE, e);
-            return gradient(probe, grad);
-        }
-        let measured = gradient(w, grad)?;
+    /// Point at which the second gradient is taken, from the first.
+    #[inline(never)]
+    fn second_point(&mut self, w: &[S], grad: &mut [S]) -> &[S] {
+        let Self { probe, kept, .. } = self;
         match &self.plan.probe {
-            Probe::Here | Probe::Fixed(_) => return Ok(measured),
+            Probe::Here | Probe::Fixed(_) => {}
             Probe::Ascent { rho } => place(probe, w, reach(*rho, grad), grad),
             Probe::Merged { rho, .. } => {
                 place(probe, w, *rho, grad);
@@ -176,50 +203,76 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
                 }
             }
         }
-        gradient(probe, grad)?;
-        if let Probe::Merged { merge, .. } = &self.plan.probe {
-            let second = *merge;
-            let first = S::ONE - *merge;
-            for (g, kept) in grad.iter_mut().zip(&*kept) {
-                *g = *g * second + first * *kept;
+        probe
+    }
+
+    /// Sets the gradient of frozen parts to zero.
+    fn freeze(&self, grad: &mut [S]) {
+        for range in self.plan.frozen.iter().flat_map(|ranges| ranges.iter()) {
+            grad[range.clone()].fill(S::ZERO);
+        }
+    }
+
+    /// Moves the weights by the last gradient of a step.
+    #[inline(never)]
+    fn update(&mut self, w: &mut [S], grad: &mut [S]) {
+        if let Probe::Merged { merge, .. } = self.plan.probe {
+            for (g, kept) in grad.iter_mut().zip(&self.kept) {
+                *g = *g * merge + (S::ONE - merge) * *kept;
             }
         }
-        Ok(measured)
+        match self.plan.update {
+            Update::Sgd => self.plain(w, grad),
+            Update::Sparse { threshold } => {
+                self.plain(w, grad);
+                shrink(w, self.size.lr * threshold);
+            }
+            Update::HeavyBall { momentum } => self.heavy_ball(w, grad, momentum),
+            Update::Nesterov { momentum } => self.nesterov(w, grad, momentum),
+            Update::Amsgrad { .. } => self.amsgrad(w, grad),
+            Update::Adam { beta1, beta2, epsilon, decoupled } => {
+                self.adam(w, grad, beta1, beta2, epsilon, decoupled);
+            }
+            Update::Own(_) => self.own(w, grad),
+        }
+        for range in self.plan.frozen.iter().flat_map(|ranges| ranges.iter()) {
+            w[range.clone()].copy_from_slice(&self.start[range.clone()]);
+        }
+        self.steps += 1;
     }
 
-    fn plain(&mut self) {
-        step(&mut self.w, &mut self.grad, &self.start, &self.plan, &self.size);
+    fn plain(&self, w: &mut [S], grad: &mut [S]) {
+        step(w, grad, &self.start, &self.plan, &self.size);
     }
 
-    fn heavy_ball(&mut self, momentum: S) {
-        self.probe.copy_from_slice(&self.w);
-        self.plain();
-        for ((w, before), v) in self.w.iter_mut().zip(&self.probe).zip(&mut self.velocity) {
+    fn heavy_ball(&mut self, w: &mut [S], grad: &mut [S], momentum: S) {
+        self.probe.copy_from_slice(w);
+        self.plain(w, grad);
+        for ((w, before), v) in w.iter_mut().zip(&self.probe).zip(&mut self.velocity) {
             *v = (*w - *before) + momentum * *v;
             *w = *before + *v;
         }
     }
 
-    fn nesterov(&mut self, momentum: S) {
-        self.probe.copy_from_slice(&self.w);
-        self.plain();
-        for ((w, before), v) in self.w.iter_mut().zip(&self.probe).zip(&mut self.velocity) {
+    fn nesterov(&mut self, w: &mut [S], grad: &mut [S], momentum: S) {
+        self.probe.copy_from_slice(w);
+        self.plain(w, grad);
+        for ((w, before), v) in w.iter_mut().zip(&self.probe).zip(&mut self.velocity) {
             *v = (*w - *before) + momentum * *v;
             *w += momentum * *v;
         }
     }
 
     /// Leaves the gradient scaled, clipped and shifted.
-    fn correct(&mut self) {
-        let grad = &mut self.grad;
+    fn correct(&self, grad: &mut [S]) {
         scale(grad, self.plan.grad_scale);
         let factor = clip_factor(grad, self.size.clip);
         scale(grad, factor);
         add_correction(grad, self.plan.shift.as_ref().map_or(&[], |v| v.as_slice()), S::ZERO, &[]);
     }
 
-    fn adam(&mut self, beta1: S, beta2: S, epsilon: S, decoupled: bool) {
-        self.correct();
+    fn adam(&mut self, w: &mut [S], grad: &mut [S], beta1: S, beta2: S, epsilon: S, decoupled: bool) {
+        self.correct(grad);
         let Some(Moments { first, second, .. }) = &mut self.moments else { return };
         let StepSize { lr, weight_decay, .. } = self.size;
         // Bias correction: moments that begin at 0 have reached this share of their size.
@@ -228,7 +281,7 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         let root = S::of(found(beta2).sqrt());
         let (inside, outside) =
             if decoupled { (S::ZERO, S::ONE - lr * weight_decay) } else { (weight_decay, S::ONE) };
-        let each = self.w.iter_mut().zip(self.grad.iter()).zip(self.start.iter());
+        let each = w.iter_mut().zip(grad.iter()).zip(self.start.iter());
         for (((w, g), start), (m, v)) in each.zip(first.iter_mut().zip(second)) {
             let g = *g + self.plan.prox * (*w - *start) + inside * *w;
             *m = beta1 * *m + (S::ONE - beta1) * g;
@@ -237,25 +290,23 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         }
     }
 
-    fn own(&mut self) {
-        self.correct();
+    fn own(&mut self, w: &mut [S], grad: &mut [S]) {
+        self.correct(grad);
         let Update::Own(own) = &self.plan.update else { return };
         let StepSize { lr, weight_decay, .. } = self.size;
-        for ((g, w), start) in self.grad.iter_mut().zip(self.w.iter()).zip(self.start.iter()) {
+        for ((g, w), start) in grad.iter_mut().zip(w.iter()).zip(self.start.iter()) {
             *g += self.plan.prox * (*w - *start) + weight_decay * *w;
         }
-        let weights: &mut [S] = &mut self.w;
-        let mut carried: Vec<&mut [S]> = vec![weights];
+        let mut carried: Vec<&mut [S]> = vec![w];
         carried.extend(self.carried.iter_mut().map(Vec::as_mut_slice));
-        own.advance(&mut carried, &self.grad, &self.start, StepFacts { lr, number: self.steps + 1 });
+        own.advance(&mut carried, grad, &self.start, StepFacts { lr, number: self.steps + 1 });
     }
 
-    fn amsgrad(&mut self) {
-        self.correct();
+    fn amsgrad(&mut self, w: &mut [S], grad: &mut [S]) {
+        self.correct(grad);
         let Update::Amsgrad { beta1, beta2, mix, global, .. } = &self.plan.update else { return };
         let Some(Moments { first, second, largest }) = &mut self.moments else { return };
-        let grad = &self.grad;
-        for (k, w) in self.w.iter_mut().enumerate() {
+        for (k, w) in w.iter_mut().enumerate() {
             let g = grad[k] + self.plan.prox * (*w - self.start[k]);
             first[k] = *beta1 * first[k] + (S::ONE - *beta1) * g;
             second[k] = *beta2 * second[k] + (S::ONE - *beta2) * g * g;
@@ -264,30 +315,6 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
             }
             let adaptive = *mix * first[k] / largest[k].sqrt();
             *w -= self.size.lr * (adaptive + (S::ONE - *mix) * global[k] + self.size.weight_decay * *w);
-        }
-    }
-
-    /// The finished run, for [`crate::Algorithm::finish`].
-    pub fn finish(self) -> LocalRun<S> {
-        let mut carried = Vectors::new();
-        if let Probe::Dynamic { .. } = self.plan.probe {
-            carried.insert(DUAL.to_owned(), Arc::new(self.kept));
-        }
-        if let (Update::Amsgrad { .. }, Some(moments)) = (&self.plan.update, self.moments) {
-            carried.insert(SECOND.to_owned(), Arc::new(moments.largest));
-        }
-        if let Update::Own(own) = &self.plan.update {
-            carried.extend(own.carried().cloned().zip(self.carried.into_iter().map(Arc::new)));
-        }
-        LocalRun {
-            start: self.start,
-            end: self.w.into(),
-            steps: self.steps,
-            reach: self.plan.update.reach(self.steps),
-            lr: self.size.lr,
-            carried,
-            start_loss: None,
-            personal: None,
         }
     }
 }

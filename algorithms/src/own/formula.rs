@@ -426,6 +426,7 @@ impl<'a, 'p, S: Scalar> Work<'a, 'p, S> {
     }
 
     /// Computes the elements from `low` to `high` of these vectors.
+    #[inline(never)]
     fn block(&mut self, needed: &[usize], results: &[&mut [S]], low: usize, high: usize) {
         for at in needed {
             let (before, rest) = self.registers.split_at_mut(*at);

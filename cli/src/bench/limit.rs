@@ -122,7 +122,7 @@ fn passes(workers: f64, size: usize) -> f64 {
     let mean = vec![1e-3_f32; size];
     let step = spent(&mut || {
         let blocks = vector.par_chunks_mut(CHUNK).zip(mean.par_chunks(CHUNK));
-        blocks.for_each(|(model, mean)| model.iter_mut().zip(mean).for_each(|(x, change)| *x += change));
+        blocks.for_each(|(model, mean)| algorithms::axpy(model, 1.0, mean));
     });
     black_box(&vector);
     // Each update is sent once; the model is looked at once, whoever fetches it.

@@ -9,6 +9,7 @@ use algorithms::{
     buffered::BUFFERS,
     combine::Combiner,
     fold::{Accumulator, ELEMENT_MAX, Fold, UploadFacts, WEIGHT_MAX, fold_into},
+    squares_and_largest,
 };
 use proto::v1::{ElementType, RejectReason, UploadHeader};
 use rayon::prelude::*;
@@ -96,7 +97,7 @@ impl Survey {
     /// Surveys one vector that is there on all cores, with the result that it would have had on its way.
     pub(crate) fn of(vector: &[f32]) -> Self {
         let mut survey = Self::new(std::iter::once(vector.len()));
-        let parts: Vec<(f64, f32)> = vector.par_chunks(BLOCK).map(measure).collect();
+        let parts: Vec<(f64, f32)> = vector.par_chunks(BLOCK).map(squares_and_largest).collect();
         let join =
             |(sum, most): (f64, f32), (squares, largest): (f64, f32)| (sum + squares, most.max(largest));
         survey.vectors = vec![parts.into_iter().fold((0.0, 0.0), join)];
@@ -120,7 +121,7 @@ impl Survey {
             let size = BLOCK.min(length - self.within);
             let at = self.seen - start;
             let Some(block) = arrived.get(at..at + size) else { return };
-            let (squares, largest) = measure(block);
+            let (squares, largest) = squares_and_largest(block);
             let so_far = &mut self.vectors[self.done];
             *so_far = (so_far.0 + squares, so_far.1.max(largest));
             self.seen += size;
@@ -130,27 +131,6 @@ impl Survey {
             }
         }
     }
-}
-
-/// Sum of squares and largest magnitude; the sum is not finite if an element is not.
-fn measure(block: &[f32]) -> (f64, f32) {
-    const LANES: usize = 16;
-    let mut squares = [0.0_f64; LANES];
-    let mut largest = [0.0_f32; LANES];
-    let (whole, rest) = block.as_chunks::<LANES>();
-    let mut look = |lane: usize, value: f32| {
-        squares[lane] += f64::from(value) * f64::from(value);
-        largest[lane] = if value.abs() > largest[lane] { value.abs() } else { largest[lane] };
-    };
-    for lanes in whole {
-        for (lane, value) in lanes.iter().enumerate() {
-            look(lane, *value);
-        }
-    }
-    for (lane, value) in rest.iter().enumerate() {
-        look(lane, *value);
-    }
-    (squares.iter().sum(), largest.iter().copied().fold(0.0, f32::max))
 }
 
 /// The first value that is not finite, and its place.
