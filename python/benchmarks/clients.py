@@ -1,12 +1,14 @@
-"""1,000 simulated clients that train a PyTorch model, beside pfl-research (``pip install pfl``) with the same model.
+"""Simulated clients that train an MLP, built in and in PyTorch, beside pfl-research (``pip install pfl``).
 
-Run it with the program on the path: ``python python/benchmarks/clients.py``. One process and one thread for both, 100
-clients in a round, one epoch of 60 examples in batches of 10. Each measurement has a process of its own, and they take
-turns. Printed are the medians of seconds a round and of the memory that the processes take at most.
+Run it with the program on the path: ``python python/benchmarks/clients.py [--clients N] [--batch N]``. One process and
+one thread for each, a tenth of the clients in a round, one epoch of their part of 60,000 examples. Each measurement has
+a process of its own, and they take turns. Printed are the medians of seconds a round and of the memory that the
+processes take at most.
 """
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import json
 import statistics
@@ -24,7 +26,14 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
-CLIENTS, COHORT, ROUNDS, EXAMPLES, BATCH, REPEATS = 1000, 100, 6, 60, 10, 3
+NAMES = {"built-in": "starling, built in", "ours": "starling, PyTorch", "theirs": "pfl-research"}
+PARSER = argparse.ArgumentParser(description=__doc__)
+PARSER.add_argument("who", nargs="?", choices=NAMES, help="measures this one, once")
+PARSER.add_argument("--clients", type=int, default=1000)
+PARSER.add_argument("--batch", type=int, default=10)
+ASKED = PARSER.parse_args()
+CLIENTS, BATCH, ROUNDS, REPEATS = ASKED.clients, ASKED.batch, 6, 3
+COHORT, EXAMPLES = CLIENTS // 10, 60_000 // CLIENTS
 
 
 class Net(nn.Sequential):
@@ -43,6 +52,13 @@ class Net(nn.Sequential):
 def data() -> tuple[Tensor, Tensor]:
     torch.manual_seed(1)
     return torch.randn(CLIENTS * EXAMPLES, 784), torch.randint(10, (CLIENTS * EXAMPLES,))
+
+
+def built_in() -> list[float]:
+    """Seconds a round and megabytes, as the program measures them."""
+    options = f"--clients {CLIENTS} --batch {BATCH} --rounds {ROUNDS} --epochs 1 --threads 1 --memory {CLIENTS} --json"
+    found = json.loads(subprocess.check_output(["starling", "bench", "simulate", *options.split()]))
+    return [1 / found["rounds_per_second"], found["memory"][0]["peak_bytes"] / 1e6]
 
 
 def ours() -> list[float]:
@@ -140,6 +156,9 @@ class Peaks(threading.Thread):
 
 def measure(who: str) -> None:
     """Prints seconds a round and the peak of memory of this process and the program that it starts."""
+    if who == "built-in":
+        print(json.dumps(built_in()))
+        return
     torch.set_num_threads(1)
     peaks = Peaks()
     peaks.start()
@@ -148,20 +167,20 @@ def measure(who: str) -> None:
 
 
 def main() -> None:
-    found: dict[str, list[list[float]]] = {"ours": [], "theirs": []}
+    found: dict[str, list[list[float]]] = {who: [] for who in NAMES}
     for _ in range(REPEATS):
         for who, all_found in found.items():
-            done = subprocess.run([sys.executable, __file__, who], capture_output=True, text=True)
+            done = subprocess.run([sys.executable, __file__, who, *sys.argv[1:]], capture_output=True, text=True)
             if done.returncode:
                 sys.exit(done.stderr)
             all_found.append(json.loads(done.stdout.splitlines()[-1]))
-    for who, name in (("ours", "starling"), ("theirs", "pfl-research")):
+    for who, name in NAMES.items():
         seconds, memory = (statistics.median(column) for column in zip(*found[who], strict=True))
-        print(f"{name:12} {seconds:.3f} s a round, {memory:.0f} MB")
+        print(f"{name:18} {seconds:.3f} s a round, {memory:.0f} MB")
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
-        measure(sys.argv[1])
+    if ASKED.who:
+        measure(ASKED.who)
     else:
         main()

@@ -24,7 +24,7 @@ use std::{
 
 /// Measures the simulator: virtual clients and rounds a second, against the bare training steps.
 ///
-/// The run is the MLP (200, 200) on the data set, IID, FedAvg, batch 50. Three times in turns: the bare local
+/// The run is the MLP (200, 200) on the data set, IID, FedAvg. Three times in turns: the bare local
 /// runs of every cohort on the same threads, and the simulation of the same rounds without evaluation. Then
 /// the peak memory of whole simulations, each in its own process. JSON: one object with clients, cohort, rounds,
 /// epochs, threads, bare_seconds, simulation_seconds (the least of three each), bare_cpu_seconds,
@@ -44,6 +44,9 @@ pub(crate) struct Args {
     /// Passes over a client's data in a round
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     epochs: u32,
+    /// Examples of a step
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    batch: u32,
     /// fedavg, or any other
     #[arg(long, value_name = "KIND", default_value = "fedavg")]
     algorithm: String,
@@ -70,10 +73,10 @@ type Cost = (f64, f64);
 impl Args {
     fn spec(&self) -> Result<RunSpec, Failure> {
         let name = if self.data.is_some() { "data" } else { "digits" };
-        let Self { rounds, fraction, epochs, algorithm, .. } = self;
+        let Self { rounds, fraction, epochs, batch, algorithm, .. } = self;
         RunSpec::from_toml(&format!(
             "name='bench'\nrounds={rounds}\nseed=1\n[model]\nkind='mlp'\n[data]\nname='{name}'\n\
-             partition={{kind='iid'}}\n[algorithm]\nkind='{algorithm}'\n[local]\nbatch=50\nlr=0.05\n\
+             partition={{kind='iid'}}\n[algorithm]\nkind='{algorithm}'\n[local]\nbatch={batch}\nlr=0.05\n\
              epochs={epochs}\n[cohort]\nfraction={fraction:?}\n[evaluation]\nevery=0\n"
         ))
         .map_err(Failure::usage)
