@@ -37,7 +37,7 @@ cd "$dir/starling"
 mkdir .cargo
 cargo vendor --quiet --locked > /dev/null
 printf '[source.crates-io]\nreplace-with = "vendor"\n[source.vendor]\ndirectory = "vendor"\n' > .cargo/config.toml
-echo '!vendor' >> .dockerignore
+echo '!vendor/**' >> .dockerignore
 has grafana/grafana || sed -i 's/^  grafana:$/&\n    profiles: [absent]/' deploy/compose/monitoring.yml
 
 mapfile -t commands < <(awk '/^## From a clone/ { here = 1 } /^```$/ && here { exit } inside; /^```sh$/ { inside = here }' docs/operations.md)
