@@ -3,14 +3,16 @@
 # BASE: what the program runs on, with glibc 2.36 or newer; an image with CUDA's libraries for GPUs.
 ARG BASE=debian:bookworm-slim
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.95-slim-bookworm AS build
+# PROFILE: a profile of Cargo.toml; `quick` is built sooner, and is slower at messages.
+ARG PROFILE=release
 WORKDIR /source
 COPY . .
 # Without debug information: a seventh of the size.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
-    cargo build --release --locked -p starling \
-    && strip -o /usr/local/bin/starling target/release/starling
+    cargo build --profile "$PROFILE" --locked -p starling \
+    && strip -o /usr/local/bin/starling "target/$PROFILE/starling"
 
 FROM ${BASE}
 # The data folder belongs to the user before a volume is mounted on it, so that the volume does too.

@@ -23,7 +23,7 @@ services:
   # The authority, once, and the operator's certificate, which ends after a year.
   authority:
     <<: *starling
-    build: { context: .., dockerfile: deploy/Dockerfile }
+    build: { context: .., dockerfile: deploy/Dockerfile, args: { PROFILE: "${STARLING_PROFILE:-quick}" } }
     entrypoint:
       - sh
       - -ec

@@ -1,6 +1,6 @@
 #!/bin/bash
 # first-start.sh: the way from a clone to a watched cluster, by the commands of docs/operations.md and with the whole
-# Dockerfile; prints the seconds of each. Needs a Docker engine without the image `starling`, Compose 2, root, and free
+# Dockerfile; prints the seconds of each. Needs a Docker engine without the image `starling` or a cache of its build, Compose 2, root, and free
 # ports 7077, 8080 and 9090. No registry is asked: crates are fetched first, images that are missing are made of Debian's
 # packages (debootstrap) and this machine's Rust, and Grafana, which is none of these, is started only if its image is there.
 # The images that it makes are removed at the end.
@@ -21,10 +21,10 @@ docker compose version > /dev/null 2>&1 || fail "there is no Compose 2"
 ! has starling || fail "the image starling is there, and would not be built: docker rmi starling"
 made+=(starling)
 if ! has debian:bookworm-slim; then debian base && import base debian:bookworm-slim; fi
-if ! has rust:1.95-bookworm; then
+if ! has rust:1.95-slim-bookworm; then
   debian rust --include=gcc,libc6-dev
   cp -a "$(rustc --print sysroot)"/{bin,lib} "$dir/rust/usr/local"
-  import rust rust:1.95-bookworm -c 'ENV CARGO_HOME=/usr/local/cargo PATH=/usr/local/bin:/usr/bin'
+  import rust rust:1.95-slim-bookworm -c 'ENV CARGO_HOME=/usr/local/cargo PATH=/usr/local/bin:/usr/bin'
 fi
 if ! has prom/prometheus; then
   install -D -t "$dir/prometheus/bin" /usr/bin/prometheus
