@@ -4,7 +4,8 @@ use super::{Predicts, Refusal, Sheet, TableKeys, packed::word_of};
 use std::collections::BTreeSet;
 
 /// Usual names of the column to predict; `y` only where it is the first or the last.
-const NAMES: [&str; 8] = ["label", "labels", "class", "target", "diagnosis", "outcome", "species", "y"];
+pub(super) const NAMES: [&str; 8] =
+    ["label", "labels", "class", "target", "diagnosis", "outcome", "species", "y"];
 /// Most different whole numbers that are looked at.
 const MOST: usize = 1_000;
 

@@ -1,9 +1,10 @@
 //! A Parquet file of plain columns as the text that a reader of text then takes like any other, as `book` makes it of a
-//! sheet. Lists, structures and bytes are empty cells.
+//! sheet. Columns of lists, structures and intervals are not read.
 
 use super::{
     Refusal, TableKeys,
     book::{LARGEST, Lines},
+    label,
     layout::too_wide,
 };
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
 use bytes::Bytes;
 use calamine::Data;
 use parquet::{
-    basic::{LogicalType, Repetition, TimeUnit},
+    basic::{ConvertedType, LogicalType, Repetition, TimeUnit},
     errors::ParquetError,
     record::{Field, reader::TreeBuilder},
     schema::types::{SchemaDescPtr, SchemaDescriptor, Type, TypePtr},
@@ -25,6 +26,8 @@ use std::sync::Arc;
 /// Beginning of the name under which pandas saves the numbers of rows.
 const INDEX: &str = "__index_level_";
 
+/// Content of the columns that are not read.
+const UNREAD: &str = "lists, structures or intervals";
 /// Most digits behind the point of a decimal, and most of its bytes; Arrow has 76 digits.
 const DIGITS_MAX: usize = 255;
 
@@ -67,28 +70,46 @@ impl TableShards {
 
     /// The names of the columns, and then the rows.
     pub(super) fn text(&self, keys: &TableKeys) -> Result<String, Refusal> {
+        let is_asked_for = |name: &&str| match &keys.label {
+            Some(label) => label == name,
+            None => label::NAMES.contains(&name.to_lowercase().as_str()),
+        };
+        if let Some(name) = self.unread().find(is_asked_for) {
+            let said = format!("column {name} cannot be predicted, since it holds {UNREAD}: set `label`");
+            return Err(Refusal::new("label", said));
+        }
         let read = |commas| guarded(|| self.rows(commas)).unwrap_or_else(|| gave_up().map_err(broken));
         Lines::read(keys, read)?.text()
     }
 
+    /// Note on the columns that are not read, if there are any.
+    pub(super) fn note(&self) -> Option<String> {
+        let names: Vec<&str> = self.unread().collect();
+        (!names.is_empty()).then(|| format!("not read: {} ({UNREAD})", names.join(", ")))
+    }
+
+    fn unread(&self) -> impl Iterator<Item = &str> {
+        let columns = self.files.iter().take(1).flat_map(columns);
+        columns.filter(|column| !is_plain(column)).map(|column| column.name())
+    }
+
     fn rows(&self, commas: bool) -> Result<Lines, Refusal> {
         let mut lines = Lines::new(commas);
-        for (at, name) in
-            (0..).zip(self.files.iter().take(1).flat_map(names)).filter(|(_, name)| !name.starts_with(INDEX))
-        {
-            lines.put(0, at, &Data::String(name.to_owned()));
+        for (at, column) in (0..).zip(self.files.iter().take(1).flat_map(read_columns)) {
+            lines.put(0, at, &Data::String(column.name().to_owned()));
         }
         let mut numbers = 1..;
         for file in &self.files {
-            let plain: Vec<(u32, &TypePtr)> =
-                (0..).zip(columns(file)).filter(|(_, column)| is_plain(column)).collect();
-            let schema = schema_of(plain.iter().map(|(_, column)| Arc::clone(column)).collect())?;
+            let plain: Vec<TypePtr> = read_columns(file).cloned().collect();
+            let schema = schema_of(plain.clone())?;
             for group in file.groups() {
                 let rows = TreeBuilder::new().as_iter(Arc::clone(&schema), &group).map_err(broken)?;
                 for (row, number) in rows.zip(&mut numbers) {
-                    for ((at, column), (_, field)) in plain.iter().zip(row.map_err(broken)?.into_columns()) {
+                    for ((at, column), (_, field)) in
+                        (0..).zip(&plain).zip(row.map_err(broken)?.into_columns())
+                    {
                         check_digits(&field)?;
-                        lines.put(number, *at, &cell(field, column));
+                        lines.put(number, at, &cell(field, column));
                     }
                     check(self.packed, lines.bytes())?;
                 }
@@ -103,10 +124,17 @@ fn columns(file: &CheckedFile) -> &[TypePtr] {
     file.metadata().file_metadata().schema().get_fields()
 }
 
-/// Tells whether a column has at most one value a row, and is no number of the row.
+/// Tells whether a column has at most one number, word or time a row.
 fn is_plain(column: &Type) -> bool {
-    let is_single = column.is_primitive() && column.get_basic_info().repetition() != Repetition::REPEATED;
-    is_single && !column.name().starts_with(INDEX)
+    let info = column.get_basic_info();
+    column.is_primitive()
+        && info.repetition() != Repetition::REPEATED
+        && info.converted_type() != ConvertedType::INTERVAL
+}
+
+/// Columns that become text: the plain ones but for the numbers of rows.
+fn read_columns(file: &CheckedFile) -> impl Iterator<Item = &TypePtr> {
+    columns(file).iter().filter(|column| is_plain(column) && !column.name().starts_with(INDEX))
 }
 
 /// A schema by which these columns alone are read.
@@ -116,12 +144,12 @@ fn schema_of(columns: Vec<TypePtr>) -> Result<SchemaDescPtr, Refusal> {
 }
 
 fn names(file: &CheckedFile) -> impl Iterator<Item = &str> {
-    columns(file).iter().map(|column| column.name())
+    read_columns(file).map(|column| column.name())
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
 fn broken(error: ParquetError) -> Refusal {
-    Refusal::new("damaged", format!("is no Parquet file that can be read: {error}"))
+    let problem = if let ParquetError::General(problem) = error { problem } else { error.to_string() };
+    Refusal::new("damaged", format!("is no Parquet file that can be read: {problem}"))
 }
 
 fn check(packed: u64, size: u64) -> Result<(), Refusal> {
@@ -146,10 +174,9 @@ fn check_digits(field: &Field) -> Result<(), Refusal> {
 
 fn cell(field: Field, column: &TypePtr) -> Data {
     match field {
-        Field::Null | Field::Bytes(_) | Field::Group(_) | Field::ListInternal(_) | Field::MapInternal(_) => {
-            Data::Empty
-        }
+        Field::Null | Field::Group(_) | Field::ListInternal(_) | Field::MapInternal(_) => Data::Empty,
         Field::Str(text) => Data::String(text),
+        Field::Bytes(bytes) => Data::String(text_of(bytes.data())),
         Field::Double(x) => Data::Float(x),
         // By its shortest digits, which are those of the same table as text.
         Field::Float(x) => Data::Float(x.to_string().parse().unwrap_or(f64::NAN)),
@@ -158,6 +185,12 @@ fn cell(field: Field, column: &TypePtr) -> Data {
         Field::Long(time) if has_nanoseconds(column) => cell(Field::TimestampMicros(time / 1_000), column),
         other => Data::DateTimeIso(other.to_string()),
     }
+}
+
+/// Text that a writer has stored as bytes; other bytes are told apart by a digest.
+fn text_of(bytes: &[u8]) -> String {
+    let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control));
+    text.map_or_else(|| format!("bytes-{}", &blake3::hash(bytes).to_hex()[..16]), str::to_owned)
 }
 
 fn has_nanoseconds(column: &TypePtr) -> bool {

@@ -14,6 +14,9 @@ use crate::DataError;
 use spec::schema::fold_name;
 use std::path::{Path, PathBuf};
 
+/// Most rows below a table that are totals or notes of two cells.
+const FOOTER_MAX: usize = 20;
+
 /// Cells of a table by column, and what was assumed to read them.
 #[derive(Debug)]
 pub struct Sheet {
@@ -54,7 +57,8 @@ impl Sheet {
         // Parquet knows the names of its columns.
         let keys = &TableKeys { header: Some(true), ..keys.clone() };
         let text = shards.text(keys)?;
-        let sheet = Self::of(&text.as_str(), keys, true)?.expect("text is UTF-8");
+        let mut sheet = Self::of(&text.as_str(), keys, true)?.expect("text is UTF-8");
+        sheet.notes.extend(shards.note());
         Ok(Self { text, ..sheet })
     }
 
@@ -128,7 +132,7 @@ impl Sheet {
         let text = String::new();
         let decimal = decimal as char;
         let mut sheet = Self { text, layout, rows, decimal, is_book, marked: false, notes: Vec::new() };
-        sheet.drop_total();
+        sheet.drop_footer();
         if sheet.is_empty() {
             return Err(Refusal::new("header", "has no row below the header"));
         }
@@ -141,19 +145,26 @@ impl Sheet {
         self.rows.columns.iter_mut().for_each(|column| column.cells.truncate(rows));
     }
 
-    /// Takes away a last row that sums up the others.
-    fn drop_total(&mut self) {
-        let last = self.rows.len.saturating_sub(1);
-        let is_total = self.rows.len > 2
-            && self.rows.columns.first().is_some_and(|column| {
-                let word = word_of(column.cells.at(last)).filter(|&word| word > 0);
-                word.is_some_and(|word| cell::is_total(&column.words[word - 1]) && column.counts[word] == 1)
-            });
-        if is_total {
-            self.rows.columns.iter_mut().for_each(|column| column.truncate(last));
-            self.rows.lines.truncate(last);
-            self.rows.len = last;
-            self.rows.below += 1;
+    /// Tells whether a row at the end sums up the others, or is a note such as `Source:` with its text beside it.
+    fn is_footer(&self, row: usize) -> bool {
+        let columns = &self.rows.columns;
+        let filled = columns.iter().filter(|column| word_of(column.cells.at(row)) != Some(0)).take(3).count();
+        let caption = columns.first().and_then(|column| {
+            let word = word_of(column.cells.at(row)).filter(|&word| word > 0 && column.counts[word] == 1)?;
+            Some(&column.words[word - 1])
+        });
+        caption
+            .is_some_and(|word| cell::is_total(word) || word.ends_with(':') && filled < columns.len().min(3))
+    }
+
+    /// Takes away the last rows where they are no examples.
+    fn drop_footer(&mut self) {
+        let rows = (2..self.rows.len).rev().take(FOOTER_MAX);
+        if let Some(first) = rows.take_while(|row| self.is_footer(*row)).last() {
+            self.rows.columns.iter_mut().for_each(|column| column.truncate(first));
+            self.rows.lines.truncate(first);
+            self.rows.below += self.rows.len - first;
+            self.rows.len = first;
         }
         match self.rows.below {
             0 => {}

@@ -219,7 +219,7 @@ fn a_table_in_parquet_is_the_same_as_in_text() {
     let with_dates = TableKeys { only: vec!["crp".into(), "seen".into()], ..TableKeys::default() };
     for keys in [TableKeys::default(), with_dates] {
         let due = read_with(&fixture("tables/ward.csv"), &keys).unwrap();
-        for writer in ["pandas", "gzip", "polars", "fastparquet", "duckdb", "delta-1", "delta-2"] {
+        for writer in ["pandas", "gzip", "polars", "fastparquet", "duckdb", "kinds", "delta-1", "delta-2"] {
             let both = read_with(&fixture(&format!("tables/{writer}.parquet")), &keys).unwrap();
             assert_eq!(
                 (digests(&both), both.train.schema()),
@@ -236,6 +236,31 @@ fn a_last_column_that_is_mostly_empty_is_read_as_in_text() {
     for ending in ["parquet", "xlsx"] {
         assert_eq!(digests(&read(&fixture(&format!("tables/notes.{ending}")))), due, "{ending}");
     }
+}
+
+#[test]
+fn columns_of_parquet_that_are_not_read_are_named() {
+    let path = fixture("tables/kinds.parquet");
+    let train = read(&path).train;
+    assert!(train.line().unwrap().contains("not read: stay, visits (lists"), "{:?}", train.line());
+    let error =
+        read_with(&path, &TableKeys { label: Some("visits".into()), ..TableKeys::default() }).unwrap_err();
+    assert!(error.contains("column visits cannot be predicted, since it holds lists"), "{error}");
+}
+
+#[test]
+fn notes_of_two_cells_below_a_table_are_no_examples() {
+    let folder = TempDir::new().unwrap();
+    let path = folder.path().join("ward.csv");
+    let table = fs::read_to_string(fixture("tables/ward.csv")).unwrap();
+    put(&path, format!("{table},,,,,\nRows:,24,,,,\nSource:,hospital records,,,,\n"));
+    let both = read(&path);
+    assert_eq!(digests(&both), digests(&read(&fixture("tables/ward.csv"))));
+    assert!(
+        both.train.line().unwrap().contains("2 lines below the table left out"),
+        "{:?}",
+        both.train.line()
+    );
 }
 
 #[test]
@@ -282,7 +307,7 @@ fn of_three_splits_one_is_held_out_and_one_is_named() {
 
 #[test]
 fn a_shard_with_other_columns_is_named() {
-    let folder = tables(&[SHARDS[0], (SHARDS[1].0, "pandas.parquet")]);
+    let folder = tables(&[SHARDS[0], (SHARDS[1].0, "notes.parquet")]);
     let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
     assert!(error.contains("train-00001-of-00002.parquet") && error.contains("has other columns"), "{error}");
 }
