@@ -17,8 +17,8 @@ use std::{convert::Infallible, sync::Arc};
 const WEIGHTS: usize = 2;
 const HEADING: [&str; 7] =
     ["kind", "keys and defaults", "down, up", "gradients", "kept", "not with", "paper"];
-const COLUMNS: &str = "`d` is the number of parameters, and down is the most that a worker receives. Gradients are those \
-                       of each local step. Kept is client state, which a worker stores between rounds; `!` marks state \
+const COLUMNS: &str = "`d` is the number of parameters, and down is the most that a worker receives. Gradients are those\n\
+                       of each local step. Kept is client state, which a worker stores between rounds; `!` marks state\n\
                        whose loss biases the run for good. Another `base` brings its own keys, costs and marks.";
 
 /// Part of a run that some algorithms do not go with.
@@ -39,20 +39,20 @@ const OWN_LOOP: &str = "own_loop";
 #[rustfmt::skip]
 const FEATURES: [Feature; 13] = [
     Feature { mark: 'A', name: "fedbuff", meaning: "`[async]`", within: None, lines: "[async]\nkind='fedbuff'" },
-    Feature { mark: 'a', name: "fedasync", meaning: "`fedasync` alone", within: Some('A'), lines: "[async]\nkind='fedasync'" },
-    Feature { mark: 'R', name: "robust", meaning: "robust combiners", within: None, lines: "[combiner]\nkind='median'" },
-    Feature { mark: 'P', name: "central_noise", meaning: "noise on whole updates", within: None,
+    Feature { mark: 'a', name: "fedasync", meaning: "`[async]` of kind `fedasync`", within: Some('A'), lines: "[async]\nkind='fedasync'" },
+    Feature { mark: 'R', name: "robust", meaning: "a robust `[combiner]`, such as `median`", within: None, lines: "[combiner]\nkind='median'" },
+    Feature { mark: 'P', name: "central_noise", meaning: "`[privacy]` with noise on whole updates", within: None,
         lines: "[cohort]\npopulation=9\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='everyone'}" },
-    Feature { mark: 'N', name: "local_noise", meaning: "the same where workers add it", within: Some('P'),
+    Feature { mark: 'N', name: "local_noise", meaning: "`[privacy]` with `local_gaussian`", within: Some('P'),
         lines: "[privacy]\nunit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='everyone'}" },
-    Feature { mark: 'D', name: "dp_sgd", meaning: "`dp_sgd`", within: None,
+    Feature { mark: 'D', name: "dp_sgd", meaning: "`[privacy]` with `dp_sgd`", within: None,
         lines: "[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}" },
     Feature { mark: 'M', name: "secure", meaning: "`[secure]`", within: None, lines: "[cohort]\nmin_updates=3\n[secure]" },
     Feature { mark: 'C', name: "compression", meaning: "`[compression]`", within: None, lines: "[compression]\nkind='int8'" },
-    Feature { mark: 'O', name: "momentum", meaning: "a local optimizer with momentum, Adam or AdamW", within: None,
+    Feature { mark: 'O', name: "momentum", meaning: "any `local.optimizer` but plain SGD", within: None,
         lines: "optimizer={kind='sgd',momentum=0.9}" },
     Feature { mark: 'o', name: "adam", meaning: "Adam and AdamW, and momentum in private runs", within: Some('O'),
         lines: "optimizer={kind='adam'}" },
@@ -222,8 +222,8 @@ pub(super) fn main(args: &Args) -> Result<(), Failure> {
         table::table(&HEADING, &rows.iter().map(|row| row.cells("")).collect::<Vec<_>>())
     };
     let marks: Vec<String> =
-        FEATURES.iter().map(|feature| format!("{}: {}.", feature.mark, feature.meaning)).collect();
-    output::line(format!("{table}\n\n{COLUMNS}\n\nNot with {}", marks.join(" ")))
+        FEATURES.iter().map(|feature| format!("* {}: {}", feature.mark, feature.meaning)).collect();
+    output::line(format!("{table}\n\n{COLUMNS}\n\nNot with:\n\n{}", marks.join("\n")))
 }
 
 #[cfg(test)]
