@@ -75,9 +75,10 @@ def test_a_thousand_clients_are_the_same_in_one_process_and_in_three(processes):
     run = changed(run, "federated = true", "every = 0")
     script = changed(SCRIPT, "Points(1000)", "Points(10_000)")
     script = changed(script, "    net = ", "    torch.manual_seed(0)\n    net = ")
+    # One thread for each process: on some processors PyTorch's sums depend on the number of its threads.
     one, three = (
-        simulate(processes, script, run, "--clients=1000", f"--processes={number}", out=f"out-{number}")[0]
-        for number in (1, 3)
+        simulate(processes, script, run, "--clients=1000", f"--processes={n}", f"--threads={n}", out=f"out-{n}")[0]
+        for n in (1, 3)
     )
     assert one["model_digest"] == three["model_digest"]
 
