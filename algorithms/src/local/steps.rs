@@ -20,7 +20,7 @@ pub struct LocalSteps<S = f32, M = Vec<S>> {
 /// State of a local run beside weights and gradient, with the passes of a step.
 ///
 /// It knows neither the memory nor the source of gradients, and the methods with passes are never inlined, so that all
-/// callers share the copy that is compiled for speed (`[profile.release.package]`).
+/// callers share the copy that is compiled for speed (see `[profile.quick]`).
 #[derive(Debug)]
 struct LocalOptimizer<S> {
     start: Vector<S>,
