@@ -105,10 +105,10 @@ struct Costs {
     up: Volume,
     /// Gradients of a local step, with that of a personal model.
     gradients: u64,
-    /// Whether the loss of all examples is measured before the first step.
+    /// Marks an algorithm that measures the loss of all examples before the first step.
     start_loss: bool,
     kept: Volume,
-    /// Whether the server counts on what is kept.
+    /// Marks client state that the server counts on.
     must_be_kept: bool,
 }
 

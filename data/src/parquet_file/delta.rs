@@ -45,7 +45,7 @@ fn bits(packed: &[u8], start: usize, width: usize) -> Option<u32> {
 mod tests {
     use super::*;
 
-    /// The second example of the format's `Encodings.md`, 7, 5, 3, 1, 2, 3, 4, 5, and a byte behind it.
+    /// The lengths 7, 5, 3, 1, 2, 3, 4, 5, and a byte behind it.
     const EXAMPLE: [u8; 9] = [8, 1, 8, 14, 3, 2, 0b1100_0000, 0b0011_1111, 99];
 
     #[test]

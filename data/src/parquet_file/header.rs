@@ -1,4 +1,4 @@
-//! Headers of Parquet's pages, after `PageHeader` of the format's `parquet.thrift`.
+//! Headers of Parquet's pages: the format's `PageHeader`.
 //!
 //! The reader of `parquet` is not used: it passes over as many elements as a list in a header claims, even where the file
 //! has ended.
