@@ -9,6 +9,7 @@
 //! contribution stays below 2^50 and 4,096 of them below 2^62.
 
 use crate::Algorithm;
+use simd::vectorised;
 
 /// Largest magnitude of an element after its fold's scale. A larger one is refused at vetting.
 pub const ELEMENT_MAX: f64 = 128.0;
@@ -262,9 +263,14 @@ pub fn drain_into(mean: &mut [f32], sum: &mut [i64], unit: f64) {
 /// If the lengths differ.
 pub fn fold_into(sum: &mut [i64], x: &[f32], scale: f64) {
     assert_eq!(sum.len(), x.len(), "fold: lengths differ");
-    for (sum, x) in sum.iter_mut().zip(x) {
-        *sum = sum.wrapping_add(quantise(*x, scale));
-    }
+    vectorised(
+        #[inline(always)]
+        || {
+            for (sum, x) in sum.iter_mut().zip(x) {
+                *sum = sum.wrapping_add(quantise(*x, scale));
+            }
+        },
+    );
 }
 
 /// `round(x · scale)`, as [`fold_into`] adds it.

@@ -40,4 +40,4 @@ pub use rule::{
     params_of,
 };
 pub use scalar::Scalar;
-pub use vectors::{MODEL, Vector, Vectors, axpy, end_to_end, scale, squares_and_largest, zeros};
+pub use vectors::{MODEL, Vector, Vectors, axpy, end_to_end, is_finite, scale, squares_and_largest, zeros};

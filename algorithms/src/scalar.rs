@@ -56,10 +56,12 @@ impl Scalar for f32 {
         value as Self
     }
 
+    #[inline]
     fn wide(self) -> f64 {
         f64::from(self)
     }
 
+    #[inline]
     fn sqrt(self) -> Self {
         self.sqrt()
     }
@@ -87,10 +89,12 @@ impl Scalar for f64 {
         value
     }
 
+    #[inline]
     fn wide(self) -> f64 {
         self
     }
 
+    #[inline]
     fn sqrt(self) -> Self {
         self.sqrt()
     }

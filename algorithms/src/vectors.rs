@@ -5,6 +5,7 @@
 //! more of them, so that what is durable of a round is durable of all.
 
 use crate::scalar::Scalar;
+use simd::vectorised;
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 /// One flat vector of `d` scalars, shared without a copy.
@@ -32,9 +33,14 @@ pub fn end_to_end(vectors: &Vectors) -> Cow<'_, [f32]> {
 #[inline(never)]
 pub fn axpy<S: Scalar>(y: &mut [S], a: S, x: &[S]) {
     assert_eq!(y.len(), x.len(), "axpy: lengths differ");
-    for (y, x) in y.iter_mut().zip(x) {
-        *y += a * *x;
-    }
+    vectorised(
+        #[inline(always)]
+        || {
+            for (y, x) in y.iter_mut().zip(x) {
+                *y += a * *x;
+            }
+        },
+    );
 }
 
 /// `y *= a`.
@@ -48,25 +54,70 @@ pub fn scale<S: Scalar>(y: &mut [S], a: S) {
 /// Sum of squares and largest magnitude; the sum is not finite if an element is not.
 pub fn squares_and_largest(block: &[f32]) -> (f64, f32) {
     const LANES: usize = 16;
-    let mut squares = [0.0_f64; LANES];
-    let mut largest = [0.0_f32; LANES];
     let (whole, rest) = block.as_chunks::<LANES>();
-    let mut look = |lane: usize, value: f32| {
-        squares[lane] += f64::from(value) * f64::from(value);
-        largest[lane] = if value.abs() > largest[lane] { value.abs() } else { largest[lane] };
-    };
-    for lanes in whole {
-        for (lane, value) in lanes.iter().enumerate() {
-            look(lane, *value);
-        }
-    }
-    for (lane, value) in rest.iter().enumerate() {
-        look(lane, *value);
-    }
-    (squares.iter().sum(), largest.iter().copied().fold(0.0, f32::max))
+    vectorised(
+        #[inline(always)]
+        || {
+            let mut squares = [0.0_f64; LANES];
+            let mut largest = [0.0_f32; LANES];
+            // A loop for each width of lanes keeps both in registers.
+            for values in whole {
+                for lane in 0..LANES {
+                    squares[lane] += f64::from(values[lane]) * f64::from(values[lane]);
+                }
+                for lane in 0..LANES {
+                    largest[lane] = larger(largest[lane], values[lane]);
+                }
+            }
+            for (lane, value) in rest.iter().enumerate() {
+                squares[lane] += f64::from(*value) * f64::from(*value);
+                largest[lane] = larger(largest[lane], *value);
+            }
+            (squares.iter().sum(), largest.iter().copied().fold(0.0, f32::max))
+        },
+    )
+}
+
+#[inline]
+fn larger(largest: f32, value: f32) -> f32 {
+    if value.abs() > largest { value.abs() } else { largest }
+}
+
+/// Tells whether no element is infinite or not a number. An early end would cost more than it saves.
+pub fn is_finite(values: &[f32]) -> bool {
+    let magnitude = |value: &f32| value.to_bits() & (u32::MAX >> 1);
+    let largest = vectorised(
+        #[inline(always)]
+        || {
+            let mut largest = 0;
+            for value in values {
+                largest = magnitude(value).max(largest);
+            }
+            largest
+        },
+    );
+    largest < f32::INFINITY.to_bits()
 }
 
 /// The named vector, or `d` zeros: an absent vector of client state is a zero one.
 pub fn zeros<S: Scalar>(vectors: &Vectors<S>, name: &str, d: usize) -> Vector<S> {
     vectors.get(name).cloned().unwrap_or_else(|| Arc::new(vec![S::ZERO; d]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_element_that_is_not_finite_is_found_anywhere() {
+        let mut values = [f32::MAX, f32::MIN, -0.0, 1e-44].repeat(19);
+        assert!(is_finite(&values) && is_finite(&[]));
+        for at in 0..values.len() {
+            for bad in [f32::INFINITY, f32::NEG_INFINITY, f32::NAN, -f32::NAN] {
+                let good = std::mem::replace(&mut values[at], bad);
+                assert!(!is_finite(&values), "{bad} at {at}");
+                values[at] = good;
+            }
+        }
+    }
 }

@@ -32,6 +32,7 @@ pub use export::{load_safetensors, read_notes, save_safetensors};
 pub use layout::TensorSpec;
 pub use ops::gemm::instructions;
 
+use algorithms::local::{StepTask, Threads};
 use buffer::{Buffer, lend};
 use clipped::{Trained, shard_gradient};
 use cuda::{Device, Lanes, Placement};
@@ -342,6 +343,12 @@ impl Model {
     fn check_length(&self, what: &'static str, got: usize) -> Result<(), EngineError> {
         let expected = self.parameters();
         if got == expected { Ok(()) } else { Err(EngineError::Length { what, got, expected }) }
+    }
+}
+
+impl Threads for Model {
+    fn run(&self, tasks: Vec<StepTask<'_>>) {
+        self.runner.each(tasks);
     }
 }
 

@@ -8,6 +8,7 @@ use super::EngineError;
 use super::buffer::Buffer;
 use super::cuda::{Array, Feed};
 use super::tensor::Tensor;
+use algorithms::local::{OneThread, StepTask, Threads};
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -140,6 +141,16 @@ impl Runner {
         pool.scope(|scope| {
             for (i, to) in to.chunks_mut(some * width).enumerate() {
                 scope.spawn(move |_| write(i * some..i * some + to.len() / width, to));
+            }
+        });
+    }
+
+    /// Does tasks in any order.
+    pub(super) fn each(&self, tasks: Vec<StepTask<'_>>) {
+        let Some(pool) = &self.pool else { return OneThread.run(tasks) };
+        pool.scope(|scope| {
+            for task in tasks {
+                scope.spawn(|_| task());
             }
         });
     }

@@ -9,7 +9,8 @@ use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClipNorm, NoiseMultiplier, NotFinite, ParameterError, parameters::require, widest::widest};
+use crate::{ClipNorm, NoiseMultiplier, NotFinite, ParameterError, parameters::require};
+use simd::vectorised;
 
 /// Quanta in the norm of a contribution: at least 2^16.
 const LEAST_BITS: i32 = 16;
@@ -290,13 +291,13 @@ impl Grid {
         assert_eq!(last.len(), values.len(), "grid: lengths differ");
         let scales = [inverse, unit];
         match before {
-            None => widest(
+            None => vectorised(
                 #[inline(always)]
                 move || noised(values, last.iter().map(|x| f64::from(*x)), noise, scales),
             ),
             Some(before) => {
                 assert_eq!(before.len(), values.len(), "grid: lengths differ");
-                widest(
+                vectorised(
                     #[inline(always)]
                     move || {
                         let sums = before.iter().zip(last).map(|(sum, x)| sum + f64::from(*x));

@@ -34,7 +34,6 @@ pub mod shares;
 pub mod spec;
 pub mod strategy;
 pub mod trade_off;
-mod widest;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Plan;

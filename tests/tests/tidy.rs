@@ -310,12 +310,12 @@ fn names(line: &str, needle: &str) -> bool {
 
 // === Crates ===
 
-const PURE: &[&str] = &["keystream", "algorithms", "gossip", "masks", "privacy"];
+const PURE: &[&str] = &["simd", "keystream", "algorithms", "gossip", "masks", "privacy"];
 
 /// The crates of ours that each crate may depend on.
 fn allowed(krate: &str) -> Option<Vec<&'static str>> {
     let layers: &[&[&str]] = &[
-        &["keystream"],
+        &["simd", "keystream"],
         &["algorithms", "gossip", "masks", "privacy"],
         &["files", "spec"],
         &["data"],
@@ -369,6 +369,7 @@ fn dependency_direction(files: &[File]) -> Vec<String> {
     ]);
     let impure = ["tokio", "tonic", "prost", "hyper", "tower", "rayon", "redb", "reqwest", "tempfile"];
     let ours = [
+        "simd",
         "keystream",
         "algorithms",
         "gossip",
@@ -690,7 +691,7 @@ fn unsafe_code_is_in_the_kernels(files: &[File]) -> Vec<String> {
         let kernels = [
             "engine/src/",
             "keystream/src/",
-            "privacy/src/widest.rs",
+            "simd/src/",
             "cli/src/memory.rs",
             "training/src/objective/process/memory.rs",
         ];

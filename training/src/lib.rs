@@ -5,6 +5,7 @@
 
 mod asking;
 mod client_round;
+mod cores;
 mod details;
 mod device;
 mod examples;
@@ -22,6 +23,7 @@ mod update;
 
 pub use algorithms::compress::packing_seed;
 pub use client_round::{ClientRound, ClientUpdate, ReportedFacts, UploadPrivacy};
+pub use cores::Cores;
 pub use details::details;
 pub use examples::{Resources, Share};
 pub use integers::{RoundScale, integers};

@@ -18,6 +18,7 @@ use algorithms::{
     LocalRun, axpy,
     estimate::Estimator,
     evaluation::Details,
+    is_finite,
     local::{LocalSteps, StepSize, Update},
     seed,
 };
@@ -339,7 +340,7 @@ impl Loop<'_> {
                 let parts: Vec<Batch> =
                     parts.map(|part| self.examples.batch(part, augment.as_mut())).collect();
                 loss += match &estimated {
-                    None => local_steps.step(|w, grad| {
+                    None => local_steps.step_on(self.model, |w, grad| {
                         let loss = self.gradient(w, &parts, grad, &mut part)?;
                         if loss.is_finite() { Ok(loss) } else { Err(self.diverged("the loss", done + 1)) }
                     })?,
@@ -443,7 +444,7 @@ pub(crate) fn finished(
     examples: usize,
     loss: f64,
 ) -> Result<LocalResult, TrainError> {
-    if !run.end.iter().all(|value| value.is_finite()) {
+    if !is_finite(&run.end) {
         return Err(diverged(job, "a weight", run.steps));
     }
     Ok(LocalResult { run, examples: examples as u64, loss })

@@ -101,8 +101,7 @@ pub(super) fn outgoing(
     }
     plan.keep(&mut next);
     out.next.extend(next);
-    let vectors = out.next.values().chain(out.read.values());
-    if vectors.flat_map(|vector| vector.iter()).all(|value| value.is_finite()) {
+    if out.next.values().chain(out.read.values()).all(|vector| algorithms::is_finite(vector)) {
         return Ok(out);
     }
     let detail =

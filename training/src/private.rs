@@ -135,7 +135,7 @@ impl LocalNoise {
     fn noise(&self, upload: &mut Vectors, layers: &[usize]) -> Result<(), TrainError> {
         let PrivacyPlan { spec, numbers, facts, .. } = self.plan();
         let grid = Grid::new(spec.clip_norm(), facts.parameters).map_err(failed)?;
-        let finite = upload.values().all(|vector| vector.iter().all(|value| value.is_finite()));
+        let finite = upload.values().all(|vector| algorithms::is_finite(vector));
         if !finite {
             for vector in upload.values_mut() {
                 Arc::make_mut(vector).fill(0.0);

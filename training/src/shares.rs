@@ -45,7 +45,7 @@ impl ShareMaker {
     /// a fact about the data.
     pub(super) fn make(&self, upload: &mut Vectors, round: u64, key: &ReleaseKey) -> Result<(), TrainError> {
         let mut whole: Vec<f32> = upload.values().flat_map(|vector| vector.iter().copied()).collect();
-        if !whole.iter().all(|value| value.is_finite()) {
+        if !algorithms::is_finite(&whole) {
             whole.fill(0.0);
         }
         let rotation = self.spec.rotation(round);

@@ -6,8 +6,11 @@
 //! rounding may put between two neighbouring sums (`Grid::loose_variance`).
 
 use super::{LocalNoise, LocalResult, Progress, Report, TrainError, TrainJob, private::failed};
-use crate::local::{finished, step_size};
-use algorithms::local::{LocalSteps, Probe};
+use crate::{
+    cores::Cores,
+    local::{finished, step_size},
+};
+use algorithms::local::{LocalSteps, Probe, StepTask, Threads};
 use data::Dataset;
 use engine::{Clip, Model};
 use privacy::{
@@ -17,7 +20,6 @@ use privacy::{
     spec::Clipping,
 };
 use rand_chacha::rand_core::Rng;
-use rayon::prelude::*;
 use std::sync::Arc;
 
 /// Records of which a sum is made in `f32`; such sums are added up in `f64`.
@@ -51,8 +53,8 @@ pub trait ClippedGradients {
     /// Number of records.
     fn records(&self) -> usize;
 
-    /// Whether other clients train beside this one, each on a thread of its own.
-    fn has_one_thread(&self) -> bool;
+    /// Threads that noise and steps may take.
+    fn cores(&self) -> Cores;
 
     /// Overwrites `sum` by the sum of the gradients of these records at `w`, each clipped to the bound. `false`: one
     /// of them has no finite gradient, and `sum` is of no use.
@@ -84,8 +86,8 @@ impl ClippedGradients for EngineRecords<'_> {
         self.examples.len()
     }
 
-    fn has_one_thread(&self) -> bool {
-        self.model.threads() == 1
+    fn cores(&self) -> Cores {
+        Cores(self.model.threads())
     }
 
     fn clipped_sum(
@@ -126,10 +128,11 @@ pub(crate) fn run_privately(
         return Err(TrainError::Training(format!("`dp_sgd` does not pay for what `{kind}` asks for")));
     }
     let examples = gradients.records();
+    let cores = gradients.cores();
     let mut steps = NoisySteps::over(private, gradients)?;
     let mut local_steps = LocalSteps::new(&job.model, plan, step_size(job));
     for done in 1..=due {
-        local_steps.step(|w, grad| steps.gradient(w, grad))?;
+        local_steps.step_on(&cores, |w, grad| steps.gradient(w, grad))?;
         if report(Progress { done: done.into(), due: due.into() }).is_break() {
             return Err(TrainError::Cancelled);
         }
@@ -227,12 +230,10 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
             unit: self.unit,
             before: (!self.empty).then_some(&self.sum),
         };
-        let perturb = |(at, values): (usize, &mut [f32])| noise.add(at, values);
-        if self.gradients.has_one_thread() {
-            grad.chunks_mut(SHARD).enumerate().for_each(perturb);
-        } else {
-            grad.par_chunks_mut(SHARD).enumerate().for_each(perturb);
-        }
+        let noise = &noise;
+        let shards = grad.chunks_mut(SHARD).enumerate();
+        let tasks = shards.map(|(at, values)| -> StepTask<'_> { Box::new(move || noise.add(at, values)) });
+        self.gradients.cores().run(tasks.collect());
         Ok(())
     }
 

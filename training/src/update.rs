@@ -2,7 +2,7 @@
 //! simulation share: whatever is done to an update before it is sent is done here.
 
 use super::{TrainError, outgoing::UploadPlan};
-use algorithms::{Algorithm, Finished, LocalRun, MODEL, Vectors};
+use algorithms::{Algorithm, Finished, LocalRun, MODEL, Vectors, is_finite};
 use std::sync::Arc;
 
 /// Elements that stay in the cache from one look at them to the next.
@@ -38,10 +38,11 @@ pub(super) fn finish(
     protection.close(&mut finished.upload)?;
     for (name, vector) in &finished.upload {
         for block in vector.chunks(BLOCK) {
+            // `seen` comes first: a digest hides the wait for memory, which `is_finite` would not.
+            seen(block);
             if !is_finite(block) {
                 return Err(not_finite(name, round, lr));
             }
-            seen(block);
         }
     }
     Ok(finished)
@@ -54,15 +55,10 @@ fn nothing(algorithm: &dyn Algorithm, down: &Vectors, state: &Vectors) -> Finish
 }
 
 fn all_finite(vectors: &Vectors, round: u64, lr: f32) -> Result<(), TrainError> {
-    let bad = vectors.iter().find(|(_, vector)| !vector.chunks(BLOCK).all(is_finite));
+    let bad = vectors.iter().find(|(_, vector)| !is_finite(vector));
     bad.map_or(Ok(()), |(name, _)| Err(not_finite(name, round, lr)))
 }
 
 fn not_finite(name: &str, round: u64, lr: f32) -> TrainError {
     TrainError::Training(format!("vector `{name}` of round {round} is not finite (learning rate {lr})"))
-}
-
-/// Whether all values are finite; an early end within a block would cost more than it saves.
-fn is_finite(block: &[f32]) -> bool {
-    block.iter().fold(true, |finite, value| finite & value.is_finite())
 }

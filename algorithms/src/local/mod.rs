@@ -11,15 +11,20 @@
 //! two agree. Where `g` is taken, and what an adaptive method makes of it, is in [`Probe`] and
 //! [`Update`]; [`LocalSteps`] does the steps of a round.
 
+mod parts;
+mod pass;
 mod reach;
 mod steps;
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Walk;
+pub use parts::{OneThread, StepTask, Threads};
 pub use reach::Momentum;
 pub use steps::LocalSteps;
 
 use crate::{Vector, own::OwnStep, personal::Ranges, scalar::Scalar};
+use parts::{PART, StepSlices};
+use pass::{Pass, squares};
 
 /// How the local steps of an algorithm differ from plain SGD.
 #[derive(Debug, Clone, PartialEq)]
@@ -199,68 +204,14 @@ pub(crate) fn step_of<S: Scalar>(
     plan: &LocalPlan<S>,
     size: &StepSize<S>,
 ) {
-    assert!(w.len() == grad.len() && w.len() == start.len(), "step: lengths differ");
-    let zero = Vec::new();
-    let shift: &[S] = plan.shift.as_ref().map_or(&zero, |shift| shift.as_slice());
-    assert!(shift.is_empty() || shift.len() == w.len(), "step: the shift has another length");
-    if plan.grad_scale != S::ONE {
-        crate::scale(grad, plan.grad_scale);
-    }
-    if size.compat {
-        add_correction(grad, shift, plan.prox, start);
-        let factor = clip_factor(grad, size.clip);
-        let decay = size.weight_decay + plan.prox;
-        for (w, g) in w.iter_mut().zip(&*grad) {
-            *w -= size.lr * (factor * *g + decay * *w);
-        }
-        return;
-    }
-    let factor = clip_factor(grad, size.clip);
-    let StepSize { lr, weight_decay, .. } = *size;
-    let prox = plan.prox;
-    // One pass; vectors whose term is zero are not read.
-    let shifted = !shift.is_empty();
-    let pulled = prox != S::ZERO;
-    let each = w.iter_mut().zip(&*grad);
-    match (shifted, pulled) {
-        (false, false) => each.for_each(|(w, g)| *w -= lr * (*g * factor + weight_decay * *w)),
-        (true, false) => {
-            each.zip(shift).for_each(|((w, g), v)| *w -= lr * (*g * factor + *v + weight_decay * *w));
-        }
-        (false, true) => each.zip(start).for_each(|((w, g), s)| {
-            *w -= lr * (*g * factor + prox * (*w - *s) + weight_decay * *w);
-        }),
-        (true, true) => each.zip(shift).zip(start).for_each(|(((w, g), v), s)| {
-            *w -= lr * (*g * factor + *v + prox * (*w - *s) + weight_decay * *w);
-        }),
-    }
+    let pass = Pass { start, plan, update: &Update::Sgd, size, steps: 0 };
+    pass.run(StepSlices::whole(w, grad, &mut []), &OneThread);
 }
 
-fn add_correction<S: Scalar>(grad: &mut [S], shift: &[S], prox: S, start: &[S]) {
-    if !shift.is_empty() {
-        crate::axpy(grad, S::ONE, shift);
-    }
-    if prox != S::ZERO {
-        crate::axpy(grad, -prox, start);
-    }
-}
-
-fn clip_factor<S: Scalar>(grad: &[S], clip: Option<S>) -> S {
-    clip.map_or(S::ONE, |clip| S::of((clip.wide() / (norm(grad) + 1e-6)).min(1.0)))
-}
-
-/// L2 norm, accumulated in `f64` over blocks in a fixed order.
+/// L2 norm, accumulated in `f64` over parts in a fixed order.
 #[inline(never)]
 pub fn norm<S: Scalar>(x: &[S]) -> f64 {
-    let mut lanes = [0.0_f64; 8];
-    let chunks = x.chunks_exact(8);
-    let tail: f64 = chunks.remainder().iter().map(|v| v.wide() * v.wide()).sum();
-    for chunk in chunks {
-        for (lane, v) in lanes.iter_mut().zip(chunk) {
-            *lane += v.wide() * v.wide();
-        }
-    }
-    (lanes.iter().sum::<f64>() + tail).sqrt()
+    x.chunks(PART).map(squares).fold(0.0, |sum, part| sum + part).sqrt()
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! The local steps of one round, by a plan. The caller gives gradients, and nothing else: daemons,
 //! simulator and tests differ in where gradients come from only.
 
-use super::{DUAL, LocalPlan, Probe, SECOND, StepSize, Update, add_correction, clip_factor, norm, step};
-use crate::{LocalRun, Vector, Vectors, axpy, own::StepFacts, scalar::Scalar, scale};
-use libm::pow;
+use super::{
+    DUAL, LocalPlan, OneThread, Probe, SECOND, StepSize, Threads, Update, norm, parts::StepSlices, pass::Pass,
+};
+use crate::{LocalRun, Vector, Vectors, axpy, own::StepFacts, scalar::Scalar};
 use std::{ops::DerefMut, sync::Arc};
 
 /// A local run under way. Memory: `2d`, and `d` for each of: an offset, a probe that is not
-/// [`Probe::Here`], a merge, `μ`; `3d` for [`Update::Amsgrad`], `2d` for [`Update::Adam`], up to `2d` for a momentum.
+/// [`Probe::Here`], a merge, `μ`, a momentum; `3d` for [`Update::Amsgrad`], `2d` for [`Update::Adam`].
 ///
 /// `M` holds weights and gradient: where another process computes gradients, memory that it sees, too.
 #[derive(Debug)]
@@ -28,22 +29,11 @@ struct LocalOptimizer<S> {
     probe: Vec<S>,
     /// `g₁` of a merge, `μ` of FedSMOO.
     kept: Vec<S>,
-    moments: Option<Moments<S>>,
-    /// `−η b` of a momentum: for a heavy ball `w − w⁻`.
-    velocity: Vec<S>,
-    /// Vectors that a step of one's own carries beside the weights.
-    carried: Vec<Vec<S>>,
+    /// Vectors that the update keeps from step to step: a velocity, moments, or what a step of one's own carries.
+    state: Vec<Vec<S>>,
     plan: LocalPlan<S>,
     size: StepSize<S>,
     steps: u32,
-}
-
-#[derive(Debug)]
-struct Moments<S> {
-    first: Vec<S>,
-    second: Vec<S>,
-    /// Largest second moment so far, `v̂`; [`Update::Amsgrad`] only.
-    largest: Vec<S>,
 }
 
 impl<S: Scalar> LocalSteps<S> {
@@ -85,7 +75,19 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
     ///
     /// # Errors
     /// Those of `gradient`; the step is then not done.
-    pub fn step<T, E>(&mut self, mut gradient: impl FnMut(&[S], &mut [S]) -> Result<T, E>) -> Result<T, E> {
+    pub fn step<T, E>(&mut self, gradient: impl FnMut(&[S], &mut [S]) -> Result<T, E>) -> Result<T, E> {
+        self.step_on(&OneThread, gradient)
+    }
+
+    /// Does [`Self::step`] with the update of a large model on several threads, which give the same bytes.
+    ///
+    /// # Errors
+    /// Those of `gradient`; the step is then not done.
+    pub fn step_on<T, E>(
+        &mut self,
+        threads: &dyn Threads,
+        mut gradient: impl FnMut(&[S], &mut [S]) -> Result<T, E>,
+    ) -> Result<T, E> {
         let Self { w, grad, optimizer } = self;
         let measured = gradient(optimizer.first_point(w), grad)?;
         optimizer.freeze(grad);
@@ -93,22 +95,22 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
             gradient(optimizer.second_point(w, grad), grad)?;
             optimizer.freeze(grad);
         }
-        optimizer.update(w, grad);
+        optimizer.update(w, grad, threads);
         Ok(measured)
     }
 
     /// The finished run, for [`crate::Algorithm::finish`].
     pub fn finish(self) -> LocalRun<S> {
-        let Self { w, optimizer, .. } = self;
+        let Self { w, mut optimizer, .. } = self;
         let mut carried = Vectors::new();
         if let Probe::Dynamic { .. } = optimizer.plan.probe {
             carried.insert(DUAL.to_owned(), Arc::new(optimizer.kept));
         }
-        if let (Update::Amsgrad { .. }, Some(moments)) = (&optimizer.plan.update, optimizer.moments) {
-            carried.insert(SECOND.to_owned(), Arc::new(moments.largest));
+        if let Update::Amsgrad { .. } = optimizer.plan.update {
+            carried.extend(optimizer.state.pop().map(|largest| (SECOND.to_owned(), Arc::new(largest))));
         }
         if let Update::Own(own) = &optimizer.plan.update {
-            carried.extend(own.carried().cloned().zip(optimizer.carried.into_iter().map(Arc::new)));
+            carried.extend(own.carried().cloned().zip(optimizer.state.into_iter().map(Arc::new)));
         }
         LocalRun {
             start: optimizer.start,
@@ -140,37 +142,18 @@ impl<S: Scalar> LocalOptimizer<S> {
             Probe::Merged { .. } => (d, vec![S::ZERO; d]),
             Probe::Dynamic { dual, .. } => (d, dual.as_ref().clone()),
         };
-        let rolls = matches!(plan.update, Update::HeavyBall { .. } | Update::Nesterov { .. });
-        let moments = match &plan.update {
-            Update::Sgd
-            | Update::HeavyBall { .. }
-            | Update::Nesterov { .. }
-            | Update::Sparse { .. }
-            | Update::Own(_) => None,
-            Update::Adam { .. } => {
-                Some(Moments { first: vec![S::ZERO; d], second: vec![S::ZERO; d], largest: Vec::new() })
+        let zeros = || vec![S::ZERO; d];
+        let state = match &plan.update {
+            Update::Sgd | Update::Sparse { .. } => Vec::new(),
+            Update::HeavyBall { .. } | Update::Nesterov { .. } => vec![zeros()],
+            Update::Adam { .. } => vec![zeros(), zeros()],
+            Update::Amsgrad { second, global, .. } => {
+                assert!(second.len() == d && global.len() == d, "amsgrad: lengths differ");
+                vec![zeros(), second.to_vec(), second.to_vec()]
             }
-            Update::Amsgrad { second, .. } => {
-                assert_eq!(second.len(), d, "amsgrad: lengths differ");
-                let second = second.as_ref().clone();
-                Some(Moments { first: vec![S::ZERO; d], largest: second.clone(), second })
-            }
+            Update::Own(own) => own.carried().map(|_| zeros()).collect(),
         };
-        Self {
-            start,
-            // A momentum keeps the last weights there.
-            probe: vec![S::ZERO; if rolls { d } else { probes }],
-            kept,
-            moments,
-            velocity: vec![S::ZERO; if rolls { d } else { 0 }],
-            carried: match &plan.update {
-                Update::Own(own) => own.carried().map(|_| vec![S::ZERO; d]).collect(),
-                _ => Vec::new(),
-            },
-            plan: plan.clone(),
-            size,
-            steps: 0,
-        }
+        Self { start, probe: vec![S::ZERO; probes], kept, state, plan: plan.clone(), size, steps: 0 }
     }
 
     /// Point at which the first gradient of a step is taken.
@@ -215,107 +198,24 @@ impl<S: Scalar> LocalOptimizer<S> {
 
     /// Moves the weights by the last gradient of a step.
     #[inline(never)]
-    fn update(&mut self, w: &mut [S], grad: &mut [S]) {
+    fn update(&mut self, w: &mut [S], grad: &mut [S], threads: &dyn Threads) {
         if let Probe::Merged { merge, .. } = self.plan.probe {
             for (g, kept) in grad.iter_mut().zip(&self.kept) {
                 *g = *g * merge + (S::ONE - merge) * *kept;
             }
         }
-        match self.plan.update {
-            Update::Sgd => self.plain(w, grad),
-            Update::Sparse { threshold } => {
-                self.plain(w, grad);
-                shrink(w, self.size.lr * threshold);
-            }
-            Update::HeavyBall { momentum } => self.heavy_ball(w, grad, momentum),
-            Update::Nesterov { momentum } => self.nesterov(w, grad, momentum),
-            Update::Amsgrad { .. } => self.amsgrad(w, grad),
-            Update::Adam { beta1, beta2, epsilon, decoupled } => {
-                self.adam(w, grad, beta1, beta2, epsilon, decoupled);
-            }
-            Update::Own(_) => self.own(w, grad),
+        let Self { start, plan, size, state, steps, .. } = self;
+        let pass = Pass { start, plan, update: &plan.update, size, steps: *steps };
+        pass.run(StepSlices::whole(w, grad, state), threads);
+        if let Update::Own(own) = &plan.update {
+            let mut carried: Vec<&mut [S]> = vec![w];
+            carried.extend(state.iter_mut().map(Vec::as_mut_slice));
+            own.advance(&mut carried, grad, start, StepFacts { lr: size.lr, number: *steps + 1 });
         }
         for range in self.plan.frozen.iter().flat_map(|ranges| ranges.iter()) {
             w[range.clone()].copy_from_slice(&self.start[range.clone()]);
         }
         self.steps += 1;
-    }
-
-    fn plain(&self, w: &mut [S], grad: &mut [S]) {
-        step(w, grad, &self.start, &self.plan, &self.size);
-    }
-
-    fn heavy_ball(&mut self, w: &mut [S], grad: &mut [S], momentum: S) {
-        self.probe.copy_from_slice(w);
-        self.plain(w, grad);
-        for ((w, before), v) in w.iter_mut().zip(&self.probe).zip(&mut self.velocity) {
-            *v = (*w - *before) + momentum * *v;
-            *w = *before + *v;
-        }
-    }
-
-    fn nesterov(&mut self, w: &mut [S], grad: &mut [S], momentum: S) {
-        self.probe.copy_from_slice(w);
-        self.plain(w, grad);
-        for ((w, before), v) in w.iter_mut().zip(&self.probe).zip(&mut self.velocity) {
-            *v = (*w - *before) + momentum * *v;
-            *w += momentum * *v;
-        }
-    }
-
-    /// Leaves the gradient scaled, clipped and shifted.
-    fn correct(&self, grad: &mut [S]) {
-        scale(grad, self.plan.grad_scale);
-        let factor = clip_factor(grad, self.size.clip);
-        scale(grad, factor);
-        add_correction(grad, self.plan.shift.as_ref().map_or(&[], |v| v.as_slice()), S::ZERO, &[]);
-    }
-
-    fn adam(&mut self, w: &mut [S], grad: &mut [S], beta1: S, beta2: S, epsilon: S, decoupled: bool) {
-        self.correct(grad);
-        let Some(Moments { first, second, .. }) = &mut self.moments else { return };
-        let StepSize { lr, weight_decay, .. } = self.size;
-        // Bias correction: moments that begin at 0 have reached this share of their size.
-        let found = |beta: S| 1.0 - pow(beta.wide(), f64::from(self.steps) + 1.0);
-        let reach = S::of(lr.wide() / found(beta1));
-        let root = S::of(found(beta2).sqrt());
-        let (inside, outside) =
-            if decoupled { (S::ZERO, S::ONE - lr * weight_decay) } else { (weight_decay, S::ONE) };
-        let each = w.iter_mut().zip(grad.iter()).zip(self.start.iter());
-        for (((w, g), start), (m, v)) in each.zip(first.iter_mut().zip(second)) {
-            let g = *g + self.plan.prox * (*w - *start) + inside * *w;
-            *m = beta1 * *m + (S::ONE - beta1) * g;
-            *v = beta2 * *v + (S::ONE - beta2) * g * g;
-            *w = outside * *w - reach * *m / (v.sqrt() / root + epsilon);
-        }
-    }
-
-    fn own(&mut self, w: &mut [S], grad: &mut [S]) {
-        self.correct(grad);
-        let Update::Own(own) = &self.plan.update else { return };
-        let StepSize { lr, weight_decay, .. } = self.size;
-        for ((g, w), start) in grad.iter_mut().zip(w.iter()).zip(self.start.iter()) {
-            *g += self.plan.prox * (*w - *start) + weight_decay * *w;
-        }
-        let mut carried: Vec<&mut [S]> = vec![w];
-        carried.extend(self.carried.iter_mut().map(Vec::as_mut_slice));
-        own.advance(&mut carried, grad, &self.start, StepFacts { lr, number: self.steps + 1 });
-    }
-
-    fn amsgrad(&mut self, w: &mut [S], grad: &mut [S]) {
-        self.correct(grad);
-        let Update::Amsgrad { beta1, beta2, mix, global, .. } = &self.plan.update else { return };
-        let Some(Moments { first, second, largest }) = &mut self.moments else { return };
-        for (k, w) in w.iter_mut().enumerate() {
-            let g = grad[k] + self.plan.prox * (*w - self.start[k]);
-            first[k] = *beta1 * first[k] + (S::ONE - *beta1) * g;
-            second[k] = *beta2 * second[k] + (S::ONE - *beta2) * g * g;
-            if second[k] > largest[k] {
-                largest[k] = second[k];
-            }
-            let adaptive = *mix * first[k] / largest[k].sqrt();
-            *w -= self.size.lr * (adaptive + (S::ONE - *mix) * global[k] + self.size.weight_decay * *w);
-        }
     }
 }
 
@@ -324,19 +224,6 @@ fn place<S: Scalar>(to: &mut [S], w: &[S], a: S, e: &[S]) {
     assert!(to.len() == w.len() && to.len() == e.len(), "probe: lengths differ");
     for ((to, w), e) in to.iter_mut().zip(w).zip(e) {
         *to = *w + a * *e;
-    }
-}
-
-/// `w ← sign(w) max(|w| − by, 0)`.
-fn shrink<S: Scalar>(w: &mut [S], by: S) {
-    for w in w {
-        *w = if *w > by {
-            *w - by
-        } else if *w < -by {
-            *w + by
-        } else {
-            S::ZERO
-        };
     }
 }
 

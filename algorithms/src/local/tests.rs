@@ -193,7 +193,7 @@ fn a_heavy_ball_starts_from_rest_and_remembers_every_part_of_a_step() {
 /// The clean step, a pass for each term.
 fn by_passes(w: &mut [f32], grad: &mut [f32], start: &[f32], plan: &LocalPlan, size: &StepSize) {
     crate::scale(grad, plan.grad_scale);
-    let factor = clip_factor(grad, size.clip);
+    let factor = size.clip.map_or(1.0, |clip| (f64::from(clip) / (norm(grad) + 1e-6)).min(1.0) as f32);
     crate::scale(grad, factor);
     if let Some(shift) = &plan.shift {
         crate::axpy(grad, 1.0, shift);
@@ -230,4 +230,66 @@ fn one_pass_gives_the_bits_of_several() {
         }
         assert!(one.iter().zip(&several).all(|(a, b)| a.to_bits() == b.to_bits()), "{plan:?}, {size:?}");
     }
+}
+
+/// Does the last task first.
+struct Backwards;
+
+impl Threads for Backwards {
+    fn run(&self, tasks: Vec<StepTask<'_>>) {
+        OneThread.run(tasks.into_iter().rev().collect());
+    }
+}
+
+/// Weights after two steps on a model that repeats seven scalars, as do all its vectors.
+fn periodic(
+    length: usize,
+    update: fn(Vector) -> Update,
+    clip: Option<f32>,
+    threads: &dyn Threads,
+) -> Vec<f32> {
+    let vector =
+        |shift: f32| Arc::new((0..length).map(|i| (i % 7) as f32 * 0.25 + shift).collect::<Vec<_>>());
+    let plan = LocalPlan {
+        grad_scale: 0.75,
+        shift: Some(vector(-0.5)),
+        prox: 0.5,
+        update: update(vector(0.1)),
+        ..LocalPlan::default()
+    };
+    let mut steps = LocalSteps::new(&vector(-1.0), &plan, StepSize { clip, ..SIZE });
+    for _ in 0..2 {
+        let Ok(()) = steps.step_on(threads, |w, grad| {
+            grad.copy_from_slice(w);
+            Ok::<_, Infallible>(())
+        });
+    }
+    steps.finish().end
+}
+
+#[test]
+fn parts_of_a_large_model_move_as_a_small_one_does() {
+    let updates: [fn(Vector) -> Update; 6] = [
+        |_| Update::Sgd,
+        |_| Update::Sparse { threshold: 0.5 },
+        |_| Update::HeavyBall { momentum: 0.9 },
+        |_| Update::Nesterov { momentum: 0.9 },
+        |_| Update::Adam { beta1: 0.9, beta2: 0.99, epsilon: 1e-8, decoupled: false },
+        |second| Update::Amsgrad { beta1: 0.9, beta2: 0.99, mix: 0.5, global: Arc::clone(&second), second },
+    ];
+    for (case, update) in updates.into_iter().enumerate() {
+        let small = periodic(7, update, None, &OneThread);
+        let large = periodic(PART + 5_000, update, None, &Backwards);
+        assert!(large.iter().zip(small.iter().cycle()).all(|(large, small)| large == small), "update {case}");
+    }
+}
+
+#[test]
+fn a_clip_takes_the_norm_of_all_parts_in_any_order() {
+    const REPEATS: usize = 640 * 640;
+    let small = periodic(7, |_| Update::Sgd, Some(0.5), &OneThread);
+    let large = |threads: &dyn Threads| periodic(7 * REPEATS, |_| Update::Sgd, Some(0.5 * 640.0), threads);
+    let backwards = large(&Backwards);
+    assert!(backwards == large(&OneThread), "other bytes");
+    assert!(backwards.iter().zip(small.iter().cycle()).all(|(large, small)| (large - small).abs() < 1e-6));
 }

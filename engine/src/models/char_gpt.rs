@@ -56,6 +56,8 @@ use data::DataInfo;
 
 /// Deviation of fresh embeddings, GPT-2's.
 const DEVIATION: f32 = 0.02;
+/// Positions of a shard: few enough for a layer's activations to stay in the caches until the next one reads them.
+const POSITIONS: usize = 400;
 
 #[derive(Debug)]
 struct Block {
@@ -121,5 +123,9 @@ impl Network for CharGpt {
             x = block.forward(params, &x, self.heads)?;
         }
         self.lm_head.forward(params, &self.ln_f.layer(params, &x)?)
+    }
+
+    fn shard(&self) -> usize {
+        POSITIONS.div_ceil(self.sequence)
     }
 }

@@ -15,8 +15,7 @@ use super::{Built, Network, positive, text};
 use crate::layers::Linear;
 use crate::layout::{Init, Layout, Params, Slot};
 use crate::ops::embedding::embedding;
-use crate::ops::linear::linear;
-use crate::ops::lstm::recurrence;
+use crate::ops::lstm::{Projection, lstm};
 use crate::shards::Shard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
@@ -63,8 +62,11 @@ impl Network for CharLstm {
     fn forward(&self, params: &Params, shard: &Shard<'_>) -> Result<Tensor> {
         let mut x = embedding(params.get(self.embedding), shard.characters(), self.sequence)?;
         for layer in &self.layers {
-            let gates = linear(&x, params.get(layer.weight_ih), Some(params.get(layer.bias_ih)), false)?;
-            x = recurrence(&gates, params.get(layer.weight_hh), params.get(layer.bias_hh))?;
+            let of_input =
+                Projection { weight: params.get(layer.weight_ih), bias: params.get(layer.bias_ih) };
+            let of_state =
+                Projection { weight: params.get(layer.weight_hh), bias: params.get(layer.bias_hh) };
+            x = lstm(&x, of_input, of_state)?;
         }
         self.fc.forward(params, &x)
     }

@@ -1,13 +1,17 @@
 //! Element-wise steps that are worth one pass instead of several: GELU, and the sum that joins
 //! a residual branch.
 
-use super::{add, column_sums, math, rectify, rectify_gradient};
+use super::{column_sums, math, rectify, rectify_gradient};
 use crate::buffer::Buffer;
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
+use simd::vectorised;
 
-/// Keeps the slope for the way back: the error function is dear.
+/// Values that go through two short loops in the nearest cache, which is faster than one long one.
+const PART: usize = 512;
+
+/// Keeps the slope for the way back: the distribution function is dear.
 #[derive(Debug)]
 struct Gelu {
     slope: Buffer,
@@ -18,35 +22,27 @@ pub(crate) fn gelu(x: &Tensor) -> Result<Tensor> {
     apply(Gelu { slope: Buffer::default() }, &[x])
 }
 
-#[inline(always)]
-fn distribution(x: f32) -> f32 {
-    0.5 * (1.0 + math::erf(x * std::f32::consts::FRAC_1_SQRT_2))
-}
-
 impl Operation for Gelu {
     fn on_device(&self) -> Option<Box<dyn Operation>> {
         Some(Box::new(cuda::ops::elementwise::Gelu))
     }
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        const DENSITY: f32 = 0.398_942_3;
         let x = inputs[0];
         let mut y = Buffer::any(x.len());
-        let tracked = x.tracked();
-        self.slope = Buffer::any(if tracked { x.len() } else { 0 });
-        let slope = &mut self.slope;
-        math::vectorised(
+        self.slope = Buffer::any(x.len());
+        let parts = y.chunks_mut(PART).zip(self.slope.chunks_mut(PART)).zip(x.values().chunks(PART));
+        vectorised(
             #[inline(always)]
             || {
-                if tracked {
-                    for ((y, s), &x) in y.iter_mut().zip(slope.iter_mut()).zip(x.values()) {
-                        let phi = distribution(x);
-                        *y = x * phi;
-                        *s = phi + x * DENSITY * math::exp(-0.5 * x * x);
+                for ((y, slope), x) in parts {
+                    for (density, &x) in slope.iter_mut().zip(x) {
+                        *density = math::normal_density(x);
                     }
-                } else {
-                    for (y, &x) in y.iter_mut().zip(x.values()) {
-                        *y = x * distribution(x);
+                    for ((y, slope), &x) in y.iter_mut().zip(slope).zip(x) {
+                        let phi = math::normal_distribution(x, *slope);
+                        *y = x * phi;
+                        *slope = phi + x * *slope;
                     }
                 }
             },
@@ -56,9 +52,10 @@ impl Operation for Gelu {
 
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let mut dx = gradient.into_buffer();
-        for (d, s) in dx.iter_mut().zip(self.slope.iter()) {
-            *d *= s;
-        }
+        vectorised(
+            #[inline(always)]
+            || dx.iter_mut().zip(self.slope.iter()).for_each(|(d, s)| *d *= s),
+        );
         Ok(vec![Some(Tensor::new(dx, inputs[0].shape()))])
     }
 }
@@ -84,16 +81,20 @@ impl Operation for Sum {
         if !a.shape().ends_with(b.shape()) {
             bail!("sum: {:?} does not end in {:?}", a.shape(), b.shape());
         }
-        let mut y = Buffer::copy(a.values());
-        for y in y.chunks_exact_mut(b.len()) {
-            add(y, b.values());
-        }
-        if self.relu {
-            math::vectorised(
-                #[inline(always)]
-                || rectify(&mut y),
-            );
-        }
+        let mut y = Buffer::any(a.len());
+        vectorised(
+            #[inline(always)]
+            || {
+                for (y, a) in y.chunks_exact_mut(b.len()).zip(a.values().chunks_exact(b.len())) {
+                    for ((y, a), b) in y.iter_mut().zip(a).zip(b.values()) {
+                        *y = a + b;
+                    }
+                    if self.relu {
+                        rectify(y);
+                    }
+                }
+            },
+        );
         Ok(Tensor::new(y, a.shape()))
     }
 

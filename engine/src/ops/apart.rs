@@ -5,8 +5,9 @@
 //! found, sums in another order, and where many terms of one example cancel it may be off by far more than
 //! its norm says.
 
-use super::{math, square};
+use super::square;
 use crate::buffer::Buffer;
+use simd::vectorised;
 
 /// Elements of a sum that stay in the nearest cache while the examples pass by.
 const BLOCK: usize = 2_048;
@@ -37,7 +38,7 @@ impl Apart {
     /// The sum of the vectors, each times its factor, in the order of the examples.
     pub(super) fn weighted(&self, factors: &[f32]) -> Buffer {
         let mut sum = Buffer::zeros(self.length);
-        math::vectorised(
+        vectorised(
             #[inline(always)]
             || {
                 for (block, sum) in sum.chunks_mut(BLOCK).enumerate() {

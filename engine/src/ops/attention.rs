@@ -1,4 +1,8 @@
 //! Causal self-attention on packed queries, keys and values.
+//!
+//! Scores lie with a row for each key and a column for each query, so that the softmax of many queries goes down the
+//! rows side by side. Products go block by block of positions and leave out the keys that come after a block's
+//! queries. That saves up to half of the work.
 
 use super::gemm::{Matrix, Target, product};
 use super::math;
@@ -6,11 +10,17 @@ use crate::buffer::{Buffer, LINE};
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
+use simd::vectorised;
+use std::hint::select_unpredictable;
+use std::ops::Range;
+
+/// Most blocks of a sequence. Part of the result's definition, so the processor has no say in it.
+const BLOCKS: usize = 8;
 
 #[derive(Debug)]
 struct Attention {
     heads: usize,
-    /// Attention weights `[b, heads, t, t]` of the forward pass.
+    /// Attention weights `[b, heads, keys, queries]` of the forward pass.
     weights: Buffer,
 }
 
@@ -41,42 +51,176 @@ impl Sizes {
     fn scale(self) -> f32 {
         1.0 / (self.head as f32).sqrt()
     }
-}
 
-/// Turns each row's first `i + 1` scores into weights that sum to 1 and zeroes the rest.
-///
-/// Rows are short, and their ends would be computed element by element: maximum and sum go on to the end of a
-/// register, all else to the end of the row, and the exponentials of all rows are one loop.
-#[inline(always)]
-fn causal_softmax(scores: &mut [f32], length: usize, scale: f32) {
-    let whole = |i: usize| (i + 1).next_multiple_of(LINE).min(length);
-    for (i, row) in scores.chunks_exact_mut(length).enumerate() {
-        row[i + 1..].fill(f32::NEG_INFINITY);
-        let largest = math::largest(&row[..whole(i)]);
-        row[i + 1..].fill(largest);
-        for v in row {
-            *v -= largest;
+    /// Distance of the rows of scores.
+    fn stride(self) -> usize {
+        self.length.next_multiple_of(LINE)
+    }
+
+    /// Scalars of one head's scores.
+    fn scores(self) -> usize {
+        self.length * self.stride()
+    }
+
+    fn blocks(self) -> impl Iterator<Item = Range<usize>> {
+        let size = self.length.div_ceil(BLOCKS).next_multiple_of(LINE);
+        (0..self.length).step_by(size).map(move |first| first..self.length.min(first + size))
+    }
+
+    /// The first of each `LINE` queries, and the keys that their block sees.
+    fn lines(self) -> impl Iterator<Item = (usize, usize)> {
+        self.blocks().flat_map(|block| block.clone().step_by(LINE).map(move |first| (first, block.end)))
+    }
+
+    /// `scores = keys · queriesᵀ`, where keys do not come after the block of their queries.
+    fn score(self, scores: &mut [f32], keys: Head<'_>, queries: Head<'_>) {
+        for block in self.blocks() {
+            let target = Target::replace(&mut scores[block.start..], self.stride());
+            let queries = Matrix::columns(queries.from(block.start), queries.stride);
+            product(
+                [block.end, block.len(), self.head],
+                target,
+                Matrix::rows(keys.values, keys.stride),
+                queries,
+            );
         }
     }
-    for v in scores.iter_mut() {
-        *v = math::exp(*v * scale);
+
+    /// Writes for each query the sum of the keys' `values`, each times its weight.
+    fn mix_keys(self, to: &mut [f32], stride: usize, weights: &[f32], values: Head<'_>) {
+        for block in self.blocks() {
+            let target = Target::replace(&mut to[block.start * stride..], stride);
+            let weights = Matrix::columns(&weights[block.start..], self.stride());
+            product(
+                [block.len(), self.head, block.end],
+                target,
+                weights,
+                Matrix::rows(values.values, values.stride),
+            );
+        }
     }
-    for (i, row) in scores.chunks_exact_mut(length).enumerate() {
-        row[i + 1..].fill(0.0);
-        let inverse = 1.0 / math::sum(&row[..whole(i)]);
-        for v in row {
-            *v *= inverse;
+
+    /// Writes for each key the sum of the queries' `values`, each times its weight.
+    fn mix_queries(self, to: &mut [f32], stride: usize, weights: &[f32], values: Head<'_>) {
+        for block in self.blocks() {
+            let target = Target::replace(&mut to[block.start * stride..], stride);
+            let weights = Matrix::rows(&weights[block.start * (self.stride() + 1)..], self.stride());
+            let values = Matrix::rows(values.from(block.start), values.stride);
+            product([block.len(), self.head, self.length - block.start], target, weights, values);
+        }
+    }
+
+    /// Offsets of a head's queries, keys and values in a position's row.
+    fn offsets(self, head: usize) -> [usize; 3] {
+        [0, 1, 2].map(|part| part * self.width + head * self.head)
+    }
+}
+
+/// One head's part of the rows of a sequence.
+#[derive(Debug, Clone, Copy)]
+struct Head<'a> {
+    values: &'a [f32],
+    stride: usize,
+}
+
+impl<'a> Head<'a> {
+    fn from(self, position: usize) -> &'a [f32] {
+        &self.values[position * self.stride..]
+    }
+}
+
+/// The scores of `LINE` queries for one key.
+type ScoreLanes = [f32; LINE];
+
+#[inline(always)]
+fn line(scores: &mut [f32], at: usize) -> &mut ScoreLanes {
+    scores[at..].first_chunk_mut().expect("rows are whole lines")
+}
+
+/// Applies `f` lane by lane.
+#[inline(always)]
+fn across(mut a: ScoreLanes, b: ScoreLanes, f: impl Fn(f32, f32) -> f32) -> ScoreLanes {
+    for lane in 0..LINE {
+        a[lane] = f(a[lane], b[lane]);
+    }
+    a
+}
+
+/// Folds each lane of the lines from the top down.
+#[inline(always)]
+fn down(lines: &[ScoreLanes], start: f32, f: impl Fn(f32, f32) -> f32) -> ScoreLanes {
+    let mut folded = [start; LINE];
+    for line in lines {
+        folded = across(folded, *line, &f);
+    }
+    folded
+}
+
+/// Overwrites the scores of keys that come after their query, in lines whose first key is the first query.
+#[inline(always)]
+fn hide_later_keys(lines: &mut [ScoreLanes], by: f32) {
+    for (key, line) in lines.iter_mut().enumerate() {
+        for (query, score) in line.iter_mut().enumerate() {
+            *score = select_unpredictable((query as u32) < key as u32, by, *score);
+        }
+    }
+}
+
+/// Turns each query's scores up to its own position into weights that sum to 1, and zeroes the rest of its block.
+/// `room` holds a line for each key.
+#[inline(always)]
+fn causal_softmax(scores: &mut [f32], s: Sizes, room: &mut [f32]) {
+    let scale = s.scale();
+    for (first, keys) in s.lines() {
+        let seen = keys.min(first + LINE);
+        let (lines, _) = room[..seen * LINE].as_chunks_mut::<LINE>();
+        for (key, to) in lines.iter_mut().enumerate() {
+            *to = *line(scores, key * s.stride() + first);
+        }
+        hide_later_keys(&mut lines[first..], f32::NEG_INFINITY);
+        let largest = down(lines, f32::NEG_INFINITY, |most, score| if score > most { score } else { most });
+        for to in lines.iter_mut() {
+            *to = across(*to, largest, |score, largest| (score - largest) * scale);
+        }
+        for score in lines.as_flattened_mut() {
+            // Hidden scores must not become subnormal numbers, which are slow.
+            *score = math::exp(if *score < -80.0 { -80.0 } else { *score });
+        }
+        hide_later_keys(&mut lines[first..], 0.0);
+        let sums = down(lines, 0.0, |sum, weight| sum + weight);
+        let inverses = across(sums, sums, |sum, _| 1.0 / sum);
+        for (key, from) in lines.iter().enumerate() {
+            *line(scores, key * s.stride() + first) =
+                across(*from, inverses, |weight, inverse| weight * inverse);
+        }
+        for key in seen..keys {
+            line(scores, key * s.stride() + first).fill(0.0);
         }
     }
 }
 
 /// Turns gradients of weights into gradients of scores, in place.
 #[inline(always)]
-fn softmax_gradient(gradient: &mut [f32], weights: &[f32], length: usize, scale: f32) {
-    for (d, p) in gradient.chunks_exact_mut(length).zip(weights.chunks_exact(length)) {
-        let mean = math::sum_pairs(d, p, |d, p| d * p);
-        for (d, p) in d.iter_mut().zip(p) {
-            *d = p * (*d - mean) * scale;
+fn softmax_gradient(gradient: &mut [f32], weights: &[f32], s: Sizes) {
+    let scale = s.scale();
+    for (first, keys) in s.lines() {
+        let places = (0..keys).map(|key| key * s.stride() + first);
+        let mut means = [0.0; LINE];
+        for at in places.clone() {
+            let p = &weights[at..][..LINE];
+            let d = line(gradient, at);
+            for lane in 0..LINE {
+                means[lane] += d[lane] * p[lane];
+            }
+        }
+        for at in places {
+            let p = &weights[at..][..LINE];
+            let d = line(gradient, at);
+            let mut slopes = [0.0; LINE];
+            for lane in 0..LINE {
+                slopes[lane] = p[lane] * (d[lane] - means[lane]) * scale;
+            }
+            *d = slopes;
         }
     }
 }
@@ -88,26 +232,21 @@ impl Operation for Attention {
 
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
         let s = Sizes::new(inputs[0], self.heads)?;
-        let t = s.length;
-        let width = s.width;
-        let head = s.head;
-        let row = 3 * s.width;
+        let Sizes { length: t, width, .. } = s;
+        let row = 3 * width;
         let mut y = Buffer::any(s.batch * t * width);
-        let mut weights = Buffer::any(s.batch * self.heads * t * t);
+        let mut weights = Buffer::any(s.batch * self.heads * s.scores());
+        let mut room = Buffer::any(t * LINE);
         let sequences = inputs[0].values().chunks_exact(t * row).zip(y.chunks_exact_mut(t * width));
-        for ((x, y), weights) in sequences.zip(weights.chunks_exact_mut(self.heads * t * t)) {
-            for (h, p) in weights.chunks_exact_mut(t * t).enumerate() {
-                let q = &x[h * head..];
-                let k = &x[width + h * head..];
-                let v = &x[2 * width + h * head..];
-                let scores = Target::replace(p, t);
-                product([t, t, head], scores, Matrix::rows(q, row), Matrix::columns(k, row));
-                math::vectorised(
+        for ((x, y), weights) in sequences.zip(weights.chunks_exact_mut(self.heads * s.scores())) {
+            for (h, p) in weights.chunks_exact_mut(s.scores()).enumerate() {
+                let [queries, keys, values] = s.offsets(h).map(|at| Head { values: &x[at..], stride: row });
+                s.score(p, keys, queries);
+                vectorised(
                     #[inline(always)]
-                    || causal_softmax(p, t, s.scale()),
+                    || causal_softmax(p, s, &mut room),
                 );
-                let mixed = Target::replace(&mut y[h * head..], width);
-                product([t, head, t], mixed, Matrix::rows(p, t), Matrix::rows(v, row));
+                s.mix_keys(&mut y[h * s.head..], width, p, values);
             }
         }
         self.weights = weights;
@@ -117,34 +256,25 @@ impl Operation for Attention {
     fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
         let x = &inputs[0];
         let s = Sizes::new(x, self.heads)?;
-        let t = s.length;
-        let width = s.width;
-        let head = s.head;
-        let row = 3 * s.width;
-        let xs = x.values();
-        let dy = gradient.values();
-        let mut dx = Buffer::any(xs.len());
-        let mut scores = Buffer::any(t * t);
-        let sequences = xs.chunks_exact(t * row).zip(dy.chunks_exact(t * width));
-        let sequences = sequences.zip(self.weights.chunks_exact(self.heads * t * t));
+        let Sizes { length: t, width, .. } = s;
+        let row = 3 * width;
+        let mut dx = Buffer::any(x.len());
+        let mut slopes = Buffer::zeros(s.scores());
+        let sequences = x.values().chunks_exact(t * row).zip(gradient.values().chunks_exact(t * width));
+        let sequences = sequences.zip(self.weights.chunks_exact(self.heads * s.scores()));
         for (((x, dy), weights), dx) in sequences.zip(dx.chunks_exact_mut(t * row)) {
-            for (h, p) in weights.chunks_exact(t * t).enumerate() {
-                let q = h * head;
-                let k = width + h * head;
-                let v = 2 * width + h * head;
-                let dy = &dy[h * head..];
-                let target = Target::replace(&mut dx[v..], row);
-                product([t, head, t], target, Matrix::columns(p, t), Matrix::rows(dy, width));
-                let target = Target::replace(&mut scores, t);
-                product([t, t, head], target, Matrix::rows(dy, width), Matrix::columns(&x[v..], row));
-                math::vectorised(
+            for (h, p) in weights.chunks_exact(s.scores()).enumerate() {
+                let [q, k, v] = s.offsets(h);
+                let [queries, keys, values] = [q, k, v].map(|at| Head { values: &x[at..], stride: row });
+                let dy = Head { values: &dy[h * s.head..], stride: width };
+                s.mix_queries(&mut dx[v..], row, p, dy);
+                s.score(&mut slopes, values, dy);
+                vectorised(
                     #[inline(always)]
-                    || softmax_gradient(&mut scores, p, t, s.scale()),
+                    || softmax_gradient(&mut slopes, p, s),
                 );
-                let target = Target::replace(&mut dx[q..], row);
-                product([t, head, t], target, Matrix::rows(&scores, t), Matrix::rows(&x[k..], row));
-                let target = Target::replace(&mut dx[k..], row);
-                product([t, head, t], target, Matrix::columns(&scores, t), Matrix::rows(&x[q..], row));
+                s.mix_keys(&mut dx[q..], row, &slopes, keys);
+                s.mix_queries(&mut dx[k..], row, &slopes, queries);
             }
         }
         Ok(vec![Some(Tensor::new(dx, x.shape()))])
@@ -181,7 +311,8 @@ mod tests {
 
     #[test]
     fn matches_plain_loops_and_differences() {
-        for case in [[2, 3, 4, 2], [1, 7, 6, 3], [2, 9, 10, 2]] {
+        for case in [[2, 3, 4, 2], [1, 7, 6, 3], [2, 9, 10, 2], [1, 16, 2, 1], [1, 37, 4, 2], [1, 131, 1, 1]]
+        {
             check(case);
         }
     }

@@ -5,17 +5,18 @@
 //! window is `side` contiguous runs, one per row of the image, so that the forward pass is a product
 //! whose left factor has a row per place. The gradient of the filters is a product with the same
 //! windows as columns, and the gradient of the input is a convolution of the padded gradient with the
-//! turned filters; with a stride above 1 it is a product whose rows are added back (`patches.rs`). 3×3 windows
-//! of many channels go another way, with fewer multiplications (`winograd`).
+//! turned filters; with a stride above 1 it is a product whose rows are added back (`patches.rs`). 3×3 and 5×5
+//! windows of many channels go another way, with fewer multiplications (`winograd`).
 
 use super::gemm::{Left, Matrix, Packed, Rows, Target, product, product_pieces};
 use super::patches::{Geometry, Window};
 use super::pool::{max_pool, transpose};
-use super::{add_rows, apart::Apart, column_sums, math, rectify_gradient, winograd};
+use super::{add_rows, apart::Apart, column_sums, rectify_gradient, winograd};
 use crate::buffer::Buffer;
 use crate::cuda;
 use crate::tape::{Operation, Split, apply, apply_as};
 use crate::tensor::{Result, Tensor};
+use simd::vectorised;
 
 /// Depth that one pass of the kernel should not exceed by much.
 const DEPTH: usize = 1_024;
@@ -106,7 +107,7 @@ impl Windows {
 /// Writes to `y` the convolution of images with filters `[side, side, c, f]`; calls `each` with parts of it.
 fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl Fn(&mut [f32])) {
     if winograd::pays(g) {
-        winograd::convolve(g, x, weight, y, each);
+        winograd::convolve(g, x, weight, y, &each);
     } else {
         slide(g, x, &pack(g, weight), y, each);
     }
@@ -212,7 +213,7 @@ fn input_gradient(g: &Geometry, weight: &[f32], dy: &[f32]) -> Buffer {
         product([rows, patch, f], Target::replace(&mut patches, patch), left, right);
         let step = g.places() * patch;
         for (image, patches) in images.chunks_exact_mut(g.image()).zip(patches.chunks_exact(step)) {
-            math::vectorised(
+            vectorised(
                 #[inline(always)]
                 || g.scatter(patches, image),
             );
@@ -234,7 +235,7 @@ impl Operation for Conv {
         let bias = inputs.get(2).map(|bias| bias.values());
         let relu = self.relu;
         convolve(&g, x.values(), weight.values(), &mut y, |y| {
-            math::vectorised(
+            vectorised(
                 #[inline(always)]
                 || finish(y, bias, relu),
             );

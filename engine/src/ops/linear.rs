@@ -1,12 +1,13 @@
 //! Fully connected layer `y = x Wᵀ + b`, with the rectifier fused in when asked for.
 
 use super::gemm::{Matrix, Target, product};
-use super::{column_sums, math, rectify, rectify_gradient, square, weigh};
+use super::{column_sums, rectify, rectify_gradient, square, weigh};
 use crate::buffer::Buffer;
 use crate::cuda;
 use crate::late::Late;
 use crate::tape::{Operation, Split, apply};
 use crate::tensor::{Result, Tensor, bail};
+use simd::vectorised;
 
 #[derive(Debug, Clone, Copy)]
 struct Linear {
@@ -46,7 +47,7 @@ impl Operation for Linear {
             product(size, Target::replace(&mut y, outputs), left, right);
         }
         if self.relu {
-            math::vectorised(
+            vectorised(
                 #[inline(always)]
                 || rectify(&mut y),
             );
@@ -60,20 +61,22 @@ impl Operation for Linear {
         result: &Tensor,
         gradient: Tensor,
     ) -> Result<Vec<Option<Tensor>>> {
-        let mut dy = gradient.into_buffer();
-        if self.relu {
+        let dy = if self.relu {
+            let mut dy = gradient.into_buffer();
             rectify_gradient(&mut dy, result.values());
-        }
-        let dx = input_gradient(operands, &dy);
+            Tensor::new(dy, result.shape())
+        } else {
+            gradient
+        };
+        let dx = input_gradient(operands, dy.values());
         let x = &operands[0];
         let weight = &operands[1];
         let size = weight.dims()?;
         if !(weight.is_leaf() && Late::pays(size, x.len() / size[1])) {
-            let parameters = parameter_gradients(operands, &dy).into_iter().map(Some);
+            let parameters = parameter_gradients(operands, dy.values()).into_iter().map(Some);
             return Ok(std::iter::once(dx).chain(parameters).collect());
         }
-        let bias = operands.get(2).map(|bias| Tensor::new(column_sums(&dy, size[0]), bias.shape()));
-        let dy = Tensor::new(dy, result.shape());
+        let bias = operands.get(2).map(|bias| Tensor::new(column_sums(dy.values(), size[0]), bias.shape()));
         let dw = Tensor::of_late(Late::new(dy, x.clone(), size), weight.shape());
         Ok([dx, Some(dw)].into_iter().chain(bias.map(Some)).collect())
     }

@@ -6,6 +6,7 @@
 
 use super::math;
 use data::of_quantity;
+use simd::vectorised;
 
 /// Loss that is made small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +71,7 @@ fn cross_entropy(
             }
         }
         let largest = logits[best];
-        let sum = math::vectorised(
+        let sum = vectorised(
             #[inline(always)]
             || {
                 for (e, v) in row.iter_mut().zip(logits) {

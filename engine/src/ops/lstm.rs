@@ -1,85 +1,126 @@
-//! The recurrent part of an LSTM layer over a whole sequence, with its backward pass through time.
+//! An LSTM layer over a whole sequence, with its backward pass through time.
 //!
-//! The input projections of all steps are one ordinary linear layer outside; what is left per step is
-//! one small product and one fused pass over the gates. Gates lie in PyTorch's order: input, forget,
-//! cell, output.
+//! The inputs of all steps are projected by one product; what is left per step is one small product and the passes
+//! over its gates. Gates lie in PyTorch's order: input, forget, cell, output. They are the largest thing by far, and
+//! stay in one place: projected, completed, activated, and at last replaced by their gradient. A GPU projects by a
+//! linear layer and has a recurrence of its own.
 //!
 //! Operands lie sequence after sequence, so that the rows of one step are many pages apart and have the same few
 //! places in the caches. What a step multiplies and keeps lies step after step, in rows that are one line longer.
 
-use super::column_sums;
+use super::add;
 use super::gemm::{Matrix, Packed, Target, product, product_packed};
-use super::math::{sigmoid, tanh, vectorised};
+use super::linear::linear;
+use super::math::{sigmoid, tanh};
 use crate::buffer::{Buffer, LINE};
 use crate::cuda;
-use crate::tape::{Operation, apply};
+use crate::tape::{Operation, apply, apply_as};
 use crate::tensor::{Result, Tensor, bail};
+use simd::vectorised;
+use std::cell::RefCell;
 
-/// Results of the forward pass that the backward pass needs.
-#[derive(Debug, Default)]
-struct Recurrence {
-    /// Activated gates `[t, b, 4h + LINE]`.
-    gates: Buffer,
-    /// Cell states `[t, b, h]`.
-    cells: Buffer,
+/// Weights `[4h, _]` and bias `[4h]` that lead to the gates.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Projection<'a> {
+    pub(crate) weight: &'a Tensor,
+    pub(crate) bias: &'a Tensor,
 }
 
-/// `projected` is `[b, t, 4h]` (input weights and their bias applied), `weight` `[4h, h]`, `bias`
-/// `[4h]`; the result is the hidden states `[b, t, h]`. Starts from zero states.
-pub(crate) fn recurrence(projected: &Tensor, weight: &Tensor, bias: &Tensor) -> Result<Tensor> {
-    apply(Recurrence::default(), &[projected, weight, bias])
-}
-
-fn sizes(projected: &Tensor, weight: &Tensor) -> Result<[usize; 3]> {
-    let [b, t, four] = projected.dims()?;
-    let [rows, h] = weight.dims()?;
-    if rows != four || four != 4 * h {
-        bail!("recurrence: weights {:?} do not fit gates {:?}", weight.shape(), projected.shape());
+/// `x` is `[b, t, n]`, the result the hidden states `[b, t, h]`. Starts from zero states.
+pub(crate) fn lstm(x: &Tensor, of_input: Projection<'_>, of_state: Projection<'_>) -> Result<Tensor> {
+    if x.is_on_device() {
+        let projected = linear(x, of_input.weight, Some(of_input.bias), false)?;
+        let recurrence = Box::new(cuda::ops::lstm::Recurrence::default());
+        return apply_as(recurrence, &[&projected, of_state.weight, of_state.bias]);
     }
-    Ok([b, t, h])
+    apply(Lstm::default(), &[x, of_input.weight, of_input.bias, of_state.weight, of_state.bias])
+}
+
+/// Keeps the trace until the backward pass uses it up.
+#[derive(Debug, Default)]
+struct Lstm(RefCell<Option<Trace>>);
+
+#[derive(Debug, Clone, Copy)]
+struct Sizes {
+    batch: usize,
+    steps: usize,
+    inputs: usize,
+    hidden: usize,
+}
+
+impl Sizes {
+    fn new(x: &Tensor, input_weight: &Tensor, state_weight: &Tensor) -> Result<Self> {
+        let [batch, steps, inputs] = x.dims()?;
+        let [gates, hidden] = state_weight.dims()?;
+        if gates != 4 * hidden || input_weight.shape() != [gates, inputs] {
+            bail!(
+                "lstm: weights {:?} and {:?} do not fit {:?}",
+                input_weight.shape(),
+                state_weight.shape(),
+                x.shape()
+            );
+        }
+        Ok(Self { batch, steps, inputs, hidden })
+    }
+
+    /// Distance of the rows of gates.
+    fn wide(self) -> usize {
+        4 * self.hidden + LINE
+    }
+
+    /// Distance of the rows of what gates are made from.
+    fn narrow(self) -> usize {
+        (self.inputs + self.hidden).next_multiple_of(LINE) + LINE
+    }
+
+    /// The row of operands that belongs to a row of the trace.
+    fn given(self, kept: usize) -> usize {
+        kept % self.batch * self.steps + kept / self.batch
+    }
+}
+
+/// Values of all steps, one step after the other.
+#[derive(Debug)]
+struct Trace {
+    sizes: Sizes,
+    /// The hidden state before a step and its input, side by side; one step more holds the last state.
+    sources: Buffer,
+    /// Activated gates; after the way back their gradient before activation.
+    gates: Buffer,
+    /// Cell states, from the zeros before the first step on.
+    cells: Buffer,
 }
 
 /// Four equal parts of a row of gates.
 #[inline(always)]
-fn quarters(row: &[f32]) -> [&[f32]; 4] {
-    let (low, high) = row.split_at(row.len() / 2);
-    let (i, f) = low.split_at(low.len() / 2);
-    let (g, o) = high.split_at(high.len() / 2);
-    [i, f, g, o]
-}
-
-#[inline(always)]
-fn quarters_mut(row: &mut [f32]) -> [&mut [f32]; 4] {
+fn quarters(row: &mut [f32]) -> [&mut [f32]; 4] {
     let (low, high) = row.split_at_mut(row.len() / 2);
     let (i, f) = low.split_at_mut(low.len() / 2);
     let (g, o) = high.split_at_mut(high.len() / 2);
     [i, f, g, o]
 }
 
-/// One step of one sequence: activates `gates` in place, updates `cell`, writes the hidden state.
+/// One step of one sequence: activates `gates` in place, writes cell and hidden state. Loops of one function each are
+/// short enough for the processor to work on several turns at once.
 #[inline(always)]
 fn activate(gates: &mut [f32], before: &[f32], cell: &mut [f32], hidden: &mut [f32]) {
-    let [i, f, g, o] = quarters_mut(gates);
-    let n = cell.len();
-    let i = &mut i[..n];
-    let f = &mut f[..n];
-    let g = &mut g[..n];
-    let o = &mut o[..n];
-    let before = &before[..n];
-    let hidden = &mut hidden[..n];
-    for e in 0..n {
-        i[e] = sigmoid(i[e]);
-        f[e] = sigmoid(f[e]);
-        g[e] = tanh(g[e]);
-        o[e] = sigmoid(o[e]);
-        cell[e] = f[e] * before[e] + i[e] * g[e];
-        hidden[e] = o[e] * tanh(cell[e]);
+    let [i, f, g, o] = quarters(gates);
+    for gate in [&mut *i, &mut *f, &mut *o] {
+        for v in gate {
+            *v = sigmoid(*v);
+        }
+    }
+    for ((((cell, g), i), f), before) in cell.iter_mut().zip(g).zip(&*i).zip(&*f).zip(before) {
+        *g = tanh(*g);
+        *cell = f * before + i * *g;
+    }
+    for ((hidden, o), cell) in hidden.iter_mut().zip(&*o).zip(&*cell) {
+        *hidden = o * tanh(*cell);
     }
 }
 
 /// One step of one sequence, backwards.
 struct Step<'a> {
-    gates: &'a [f32],
     before: &'a [f32],
     cell: &'a [f32],
     /// Gradient that reaches this step's hidden state from above.
@@ -89,156 +130,177 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Writes the gradient of the gates before activation, and turns the cell's gradient after this
-    /// step into the one before it.
+    /// Replaces the gates by their gradient before activation, and turns the cell's gradient after this step into the
+    /// one before it. `squashed` is room for a row.
     #[inline(always)]
-    fn back(&self, carried: &mut [f32], gradient: &mut [f32]) {
-        let [i, f, g, o] = quarters(self.gates);
-        let [di, df, dg, dout] = quarters_mut(gradient);
-        let n = carried.len();
-        let i = &i[..n];
-        let f = &f[..n];
-        let g = &g[..n];
-        let o = &o[..n];
-        let before = &self.before[..n];
-        let cell = &self.cell[..n];
-        let above = &self.above[..n];
-        let next = &self.next[..n];
-        let di = &mut di[..n];
-        let df = &mut df[..n];
-        let dg = &mut dg[..n];
-        let dout = &mut dout[..n];
-        for e in 0..n {
-            let squashed = tanh(cell[e]);
-            let dh = above[e] + next[e];
-            let dc = carried[e] + dh * o[e] * (1.0 - squashed * squashed);
-            dout[e] = dh * squashed * o[e] * (1.0 - o[e]);
-            di[e] = dc * g[e] * i[e] * (1.0 - i[e]);
-            dg[e] = dc * i[e] * (1.0 - g[e] * g[e]);
-            df[e] = dc * before[e] * f[e] * (1.0 - f[e]);
-            carried[e] = dc * f[e];
+    fn back(&self, gates: &mut [f32], carried: &mut [f32], squashed: &mut [f32]) {
+        for (squashed, cell) in squashed.iter_mut().zip(self.cell) {
+            *squashed = tanh(*cell);
+        }
+        let [i, f, g, o] = quarters(gates);
+        let above = self.above.iter().zip(self.next);
+        for (((o, carried), squashed), (above, next)) in
+            o.iter_mut().zip(&mut *carried).zip(&*squashed).zip(above)
+        {
+            let dh = above + next;
+            *carried += dh * *o * (1.0 - squashed * squashed);
+            *o = dh * squashed * *o * (1.0 - *o);
+        }
+        for ((i, g), dc) in i.iter_mut().zip(g).zip(&*carried) {
+            (*i, *g) = (dc * *g * *i * (1.0 - *i), dc * *i * (1.0 - *g * *g));
+        }
+        for ((f, dc), before) in f.iter_mut().zip(carried).zip(self.before) {
+            (*f, *dc) = (*dc * before * *f * (1.0 - *f), *dc * *f);
         }
     }
 }
 
-/// Gives what the backward pass needs, and the hidden states.
-fn forward(projected: &[f32], weight: &[f32], bias: &[f32], sizes: [usize; 3]) -> (Recurrence, Buffer) {
-    let [b, t, h] = sizes;
-    let wide = 4 * h + LINE;
-    let narrow = h + LINE;
-    let mut memory = Recurrence { gates: Buffer::any(t * b * wide), cells: Buffer::any(t * b * h) };
-    let mut hidden = Buffer::any(b * t * h);
-    let mut last = Buffer::any(b * narrow);
-    let zeros = Buffer::zeros(b * h);
-    let weight = Packed::new(Matrix::columns(weight, h), h, 4 * h);
-    let mut before = &zeros[..];
-    let steps = memory.gates.chunks_exact_mut(b * wide).zip(memory.cells.chunks_exact_mut(b * h));
-    for (step, (gates, cells)) in steps.enumerate() {
-        vectorised(
-            #[inline(always)]
-            || {
-                for (j, gates) in gates.chunks_exact_mut(wide).enumerate() {
-                    let projected = &projected[(j * t + step) * 4 * h..][..4 * h];
-                    for ((gate, p), b) in gates.iter_mut().zip(projected).zip(bias) {
-                        *gate = p + b;
+impl Trace {
+    /// A trace whose gates hold the projected inputs and the bias.
+    fn new(sizes: Sizes, x: &[f32], weight: &[f32], bias: &[f32]) -> Self {
+        let Sizes { batch: b, steps: t, inputs: n, hidden: h } = sizes;
+        let mut sources = Buffer::any((t + 1) * b * sizes.narrow());
+        sources[..b * sizes.narrow()].fill(0.0);
+        for (kept, row) in sources.chunks_exact_mut(sizes.narrow()).enumerate().take(t * b) {
+            row[h..h + n].copy_from_slice(&x[sizes.given(kept) * n..][..n]);
+        }
+        let mut gates = Buffer::any(t * b * sizes.wide());
+        let target = Target::biased(&mut gates, sizes.wide(), bias);
+        product(
+            [t * b, 4 * h, n],
+            target,
+            Matrix::rows(&sources[h..], sizes.narrow()),
+            Matrix::columns(weight, n),
+        );
+        let mut cells = Buffer::any((t + 1) * b * h);
+        cells[..b * h].fill(0.0);
+        Self { sizes, sources, gates, cells }
+    }
+
+    /// Goes through the steps; gives the hidden states.
+    fn forward(&mut self, weight: &[f32]) -> Buffer {
+        let Sizes { batch: b, steps: t, hidden: h, .. } = self.sizes;
+        let wide = self.sizes.wide();
+        let narrow = self.sizes.narrow();
+        let mut hidden = Buffer::any(b * t * h);
+        let weight = Packed::new(Matrix::columns(weight, h), h, 4 * h);
+        for (step, gates) in self.gates.chunks_exact_mut(b * wide).enumerate() {
+            let (sources, next) = self.sources[step * b * narrow..].split_at_mut(b * narrow);
+            let (before, cells) = self.cells[step * b * h..].split_at_mut(b * h);
+            if step > 0 {
+                product_packed(b, Target::add(gates, wide), Matrix::rows(sources, narrow), &weight);
+            }
+            vectorised(
+                #[inline(always)]
+                || {
+                    for j in 0..b {
+                        let state = &mut next[j * narrow..][..h];
+                        activate(
+                            &mut gates[j * wide..][..4 * h],
+                            &before[j * h..],
+                            &mut cells[j * h..][..h],
+                            state,
+                        );
+                        hidden[(j * t + step) * h..][..h].copy_from_slice(state);
                     }
-                }
-            },
-        );
-        if step > 0 {
-            product_packed(b, Target::add(gates, wide), Matrix::rows(&last, narrow), &weight);
+                },
+            );
         }
-        vectorised(
-            #[inline(always)]
-            || {
-                for j in 0..b {
-                    let last = &mut last[j * narrow..][..h];
-                    activate(
-                        &mut gates[j * wide..][..4 * h],
-                        &before[j * h..],
-                        &mut cells[j * h..][..h],
-                        last,
-                    );
-                    hidden[(j * t + step) * h..][..h].copy_from_slice(last);
-                }
-            },
-        );
-        before = cells;
+        hidden
     }
-    (memory, hidden)
+
+    /// Goes back through the steps, given the gradient of the hidden states; gives that of a bias.
+    fn backward(&mut self, weight: &[f32], above: &[f32]) -> Buffer {
+        let Sizes { batch: b, steps: t, hidden: h, .. } = self.sizes;
+        let wide = self.sizes.wide();
+        let mut bias = Buffer::zeros(4 * h);
+        let mut squashed = Buffer::any(h);
+        let mut next = Buffer::zeros(b * h);
+        let mut carried = Buffer::zeros(b * h);
+        let weight = Packed::new(Matrix::rows(weight, h), 4 * h, h);
+        for (step, gates) in self.gates.chunks_exact_mut(b * wide).enumerate().rev() {
+            vectorised(
+                #[inline(always)]
+                || {
+                    for j in 0..b {
+                        let kept = step * b + j;
+                        let parts = Step {
+                            before: &self.cells[kept * h..],
+                            cell: &self.cells[(kept + b) * h..],
+                            above: &above[(j * t + step) * h..],
+                            next: &next[j * h..],
+                        };
+                        let gates = &mut gates[j * wide..][..4 * h];
+                        parts.back(gates, &mut carried[j * h..][..h], &mut squashed);
+                        add(&mut bias, gates);
+                    }
+                },
+            );
+            if step > 0 {
+                product_packed(b, Target::replace(&mut next, h), Matrix::rows(gates, wide), &weight);
+            }
+        }
+        bias
+    }
+
+    /// Gradients of the weights of inputs and of states, after the way back: one product over all steps for both.
+    fn weight_gradients(&self) -> (Buffer, Buffer) {
+        let Sizes { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
+        let mut both = Buffer::any(4 * h * (h + n));
+        let slopes = Matrix::columns(&self.gates, self.sizes.wide());
+        let sources = Matrix::rows(&self.sources, self.sizes.narrow());
+        product([4 * h, h + n, t * b], Target::replace(&mut both, h + n), slopes, sources);
+        let mut of_input = Buffer::any(4 * h * n);
+        let mut of_state = Buffer::any(4 * h * h);
+        for (gate, row) in both.chunks_exact(h + n).enumerate() {
+            of_state[gate * h..][..h].copy_from_slice(&row[..h]);
+            of_input[gate * n..][..n].copy_from_slice(&row[h..]);
+        }
+        (of_input, of_state)
+    }
+
+    /// Gradient of the inputs, after the way back.
+    fn input_gradient(&self, weight: &[f32]) -> Buffer {
+        let Sizes { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
+        let mut by_step = Buffer::any(t * b * n);
+        let slopes = Matrix::rows(&self.gates, self.sizes.wide());
+        product([t * b, n, 4 * h], Target::replace(&mut by_step, n), slopes, Matrix::rows(weight, n));
+        let mut dx = Buffer::any(by_step.len());
+        for (kept, row) in by_step.chunks_exact(n).enumerate() {
+            dx[self.sizes.given(kept) * n..][..n].copy_from_slice(row);
+        }
+        dx
+    }
 }
 
-/// Gives the gradient of the gates before their activation, `[b, t, 4h]`.
-fn backward(memory: &Recurrence, weight: &[f32], above: &[f32], sizes: [usize; 3]) -> Buffer {
-    let [b, t, h] = sizes;
-    let wide = 4 * h + LINE;
-    let zero = vec![0.0; h];
-    let mut gradient = Buffer::any(b * t * 4 * h);
-    let mut slopes = Buffer::any(b * wide);
-    let mut next = Buffer::zeros(b * h);
-    let mut carried = Buffer::zeros(b * h);
-    let weight = Packed::new(Matrix::rows(weight, h), 4 * h, h);
-    for step in (0..t).rev() {
-        vectorised(
-            #[inline(always)]
-            || {
-                for j in 0..b {
-                    let kept = step * b + j;
-                    let given = j * t + step;
-                    let parts = Step {
-                        gates: &memory.gates[kept * wide..][..4 * h],
-                        before: if step > 0 { &memory.cells[(kept - b) * h..] } else { &zero },
-                        cell: &memory.cells[kept * h..],
-                        above: &above[given * h..],
-                        next: &next[j * h..],
-                    };
-                    let slopes = &mut slopes[j * wide..][..4 * h];
-                    parts.back(&mut carried[j * h..][..h], slopes);
-                    gradient[given * 4 * h..][..4 * h].copy_from_slice(slopes);
-                }
-            },
-        );
-        if step > 0 {
-            product_packed(b, Target::replace(&mut next, h), Matrix::rows(&slopes, wide), &weight);
-        }
-    }
-    gradient
-}
-
-impl Operation for Recurrence {
-    fn on_device(&self) -> Option<Box<dyn Operation>> {
-        Some(Box::new(cuda::ops::lstm::Recurrence::default()))
-    }
-
+impl Operation for Lstm {
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor> {
-        let [projected, weight, bias] = inputs else { bail!("recurrence: three operands") };
-        let [b, t, h] = sizes(projected, weight)?;
-        let (memory, hidden) = forward(projected.values(), weight.values(), bias.values(), [b, t, h]);
-        *self = memory;
-        Ok(Tensor::new(hidden, &[b, t, h]))
+        let [x, input_weight, input_bias, state_weight, state_bias] = inputs else {
+            bail!("lstm: five operands")
+        };
+        let sizes = Sizes::new(x, input_weight, state_weight)?;
+        if [input_bias, state_bias].iter().any(|bias| bias.len() != 4 * sizes.hidden) {
+            bail!("lstm: biases {:?} and {:?} do not fit the gates", input_bias.shape(), state_bias.shape());
+        }
+        let mut bias = Buffer::copy(input_bias.values());
+        add(&mut bias, state_bias.values());
+        let mut trace = Trace::new(sizes, x.values(), input_weight.values(), &bias);
+        let hidden = trace.forward(state_weight.values());
+        self.0.replace(Some(trace));
+        Ok(Tensor::new(hidden, &[sizes.batch, sizes.steps, sizes.hidden]))
     }
 
-    fn backward(&self, inputs: &[Tensor], result: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
-        let [projected, weight, bias] = inputs else { bail!("recurrence: three operands") };
-        let [b, t, h] = sizes(projected, weight)?;
-        let hidden = result.values();
-        let gradient = backward(self, weight.values(), gradient.values(), [b, t, h]);
-
-        // Hidden states one step late, so that one product sums over all steps and sequences.
-        let mut before = Buffer::any(b * t * h);
-        for (to, from) in before.chunks_exact_mut(t * h).zip(hidden.chunks_exact(t * h)) {
-            to[..h].fill(0.0);
-            to[h..].copy_from_slice(&from[..(t - 1) * h]);
-        }
-        let mut dw = Buffer::any(weight.len());
-        let left = Matrix::columns(&gradient, 4 * h);
-        let right = Matrix::rows(&before, h);
-        product([4 * h, h, b * t], Target::replace(&mut dw, h), left, right);
-        let db = column_sums(&gradient, 4 * h);
+    fn backward(&self, inputs: &[Tensor], _: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>> {
+        let [x, input_weight, bias, state_weight, _] = inputs else { bail!("lstm: five operands") };
+        let Some(mut trace) = self.0.take() else { bail!("lstm: backward without forward") };
+        let db = Tensor::new(trace.backward(state_weight.values(), gradient.values()), bias.shape());
+        let (of_input, of_state) = trace.weight_gradients();
         Ok(vec![
-            Some(Tensor::new(gradient, projected.shape())),
-            Some(Tensor::new(dw, weight.shape())),
-            Some(Tensor::new(db, bias.shape())),
+            x.tracked().then(|| Tensor::new(trace.input_gradient(input_weight.values()), x.shape())),
+            Some(Tensor::new(of_input, input_weight.shape())),
+            Some(db.clone()),
+            Some(Tensor::new(of_state, state_weight.shape())),
+            Some(db),
         ])
     }
 }
@@ -248,7 +310,7 @@ mod tests {
     use super::*;
     use crate::ops::testing::{check_gradients, numbers, shapes, tensor};
 
-    fn naive(v: &[Vec<f64>], [b, t, h]: [usize; 3]) -> Vec<f64> {
+    fn naive(v: &[Vec<f64>], [b, t, n, h]: [usize; 4]) -> Vec<f64> {
         let s = |x: f64| 1.0 / (1.0 + (-x).exp());
         let mut out = vec![0.0; b * t * h];
         for j in 0..b {
@@ -256,9 +318,9 @@ mod tests {
             for step in 0..t {
                 let gate = |q: usize, e: usize| {
                     let row = q * h + e;
-                    v[0][(j * t + step) * 4 * h + row]
-                        + v[2][row]
-                        + (0..h).map(|k| v[1][row * h + k] * hidden[k]).sum::<f64>()
+                    let input = (0..n).map(|k| v[1][row * n + k] * v[0][(j * t + step) * n + k]);
+                    let state = (0..h).map(|k| v[3][row * h + k] * hidden[k]);
+                    v[2][row] + v[4][row] + input.chain(state).sum::<f64>()
                 };
                 let now: Vec<(f64, f64)> = (0..h)
                     .map(|e| {
@@ -275,18 +337,24 @@ mod tests {
         out
     }
 
-    fn check([b, t, h]: [usize; 3]) {
-        let inputs = [
-            tensor(&numbers(b * t * 4 * h, 1), &[b, t, 4 * h]).unwrap(),
-            tensor(&numbers(4 * h * h, 2), &[4 * h, h]).unwrap(),
-            tensor(&numbers(4 * h, 3), &[4 * h]).unwrap(),
-        ];
-        check_gradients(&inputs, &|v| recurrence(&v[0], &v[1], &v[2]), &|v| naive(v, [b, t, h]));
+    fn operands([b, t, n, h]: [usize; 4]) -> Vec<Tensor> {
+        let shapes: [&[usize]; 5] = [&[b, t, n], &[4 * h, n], &[4 * h], &[4 * h, h], &[4 * h]];
+        let filled =
+            |(shape, seed): (&[usize], u64)| tensor(&numbers(shape.iter().product(), seed), shape).unwrap();
+        shapes.into_iter().zip(1..).map(filled).collect()
+    }
+
+    fn layer(v: &[Tensor]) -> Result<Tensor> {
+        lstm(&v[0], Projection { weight: &v[1], bias: &v[2] }, Projection { weight: &v[3], bias: &v[4] })
+    }
+
+    fn check(case: [usize; 4]) {
+        check_gradients(&operands(case), &layer, &|v| naive(v, case));
     }
 
     #[test]
     fn matches_plain_loops_and_differences() {
-        for case in [[1, 2, 1], [2, 3, 3], [3, 6, 5], [1, 9, 4]] {
+        for case in [[1, 2, 1, 1], [2, 3, 2, 3], [3, 6, 7, 5], [1, 9, 4, 4]] {
             check(case);
         }
     }
@@ -294,13 +362,13 @@ mod tests {
     #[test]
     fn random_shapes_match_plain_loops_and_differences() {
         // One step sees no earlier state: its weights have no gradient to compare.
-        shapes(16, &(1..=3_usize, 2..=6_usize, 1..=5_usize), |(b, t, h)| check([b, t, h]));
+        shapes(16, &(1..=3_usize, 2..=6_usize, 1..=4_usize, 1..=5_usize), |(b, t, n, h)| check([b, t, n, h]));
     }
 
     #[test]
     fn wrong_shapes_are_errors() {
-        let p = tensor(&[0.0; 8], &[1, 1, 8]).unwrap();
-        let w = tensor(&[0.0; 4], &[4, 1]).unwrap();
-        assert!(recurrence(&p, &w, &tensor(&[0.0; 4], &[4]).unwrap()).is_err());
+        let mut unfit = operands([1, 1, 3, 2]);
+        unfit.swap(1, 3);
+        assert!(layer(&unfit).unwrap_err().to_string().contains("do not fit"));
     }
 }

@@ -9,8 +9,6 @@
     reason = "code gains wide vectors only where it is inlined into `vectorised`"
 )]
 
-use std::sync::LazyLock;
-
 pub(crate) const LN_2_HIGH: f32 = 0.693_359_4;
 pub(crate) const LN_2_LOW: f32 = -2.121_944_4e-4;
 /// Adding and subtracting 1.5 · 2²³ rounds to an integer and leaves it in the low mantissa bits.
@@ -45,24 +43,24 @@ pub(super) fn tanh(x: f32) -> f32 {
     1.0 - 2.0 / (1.0 + exp(2.0 * x))
 }
 
-/// Gauss' error function, absolute error below 5e-7 (rational approximation of Eigen and XLA).
+/// Density of the standard normal distribution, kept far above the subnormal numbers, which are slow.
 #[inline(always)]
-pub(super) fn erf(x: f32) -> f32 {
-    let x = x.clamp(-4.0, 4.0);
-    let s = x * x;
-    let p = -2.726_142_3e-10;
-    let p = p * s + 2.770_681_4e-8;
-    let p = p * s - 2.101_024e-6;
-    let p = p * s - 5.692_506_3e-5;
-    let p = p * s - 7.349_906e-4;
-    let p = p * s - 2.954_6e-3;
-    let p = p * s - 1.609_603_3e-2;
-    let q = -1.456_607_2e-5;
-    let q = q * s - 2.133_740_6e-4;
-    let q = q * s - 1.682_827e-3;
-    let q = q * s - 7.373_329e-3;
-    let q = q * s - 1.426_473_9e-2;
-    x * p / q
+pub(super) fn normal_density(x: f32) -> f32 {
+    0.398_942_3 * exp((-0.5 * x * x).max(-40.0))
+}
+
+/// Distribution function of the standard normal distribution from its density at `x`, absolute error below 4e-7
+/// (Abramowitz and Stegun, 26.2.17).
+#[inline(always)]
+pub(super) fn normal_distribution(x: f32, density: f32) -> f32 {
+    let t = 1.0 / (1.0 + 0.231_641_9 * x.abs());
+    let p = 1.330_274_5;
+    let p = p * t - 1.821_255_9;
+    let p = p * t + 1.781_477_9;
+    let p = p * t - 0.356_563_78;
+    let p = p * t + 0.319_381_53;
+    let tail = density * (p * t);
+    if x < 0.0 { tail } else { 1.0 - tail }
 }
 
 /// Sum of `f` over pairs of elements: sixteen lanes, then pairwise. The order is fixed, the loop
@@ -95,59 +93,6 @@ pub(super) fn sum(values: &[f32]) -> f32 {
     sum_pairs(values, values, |v, _| v)
 }
 
-/// The largest element that is a number, found in sixteen lanes.
-#[inline(always)]
-pub(super) fn largest(values: &[f32]) -> f32 {
-    let larger = |a: f32, b: f32| if b > a { b } else { a };
-    let mut lanes = [f32::NEG_INFINITY; 16];
-    let (blocks, rest) = values.as_chunks::<16>();
-    for block in blocks {
-        lanes = std::array::from_fn(|i| larger(lanes[i], block[i]));
-    }
-    for width in [8, 4, 2, 1] {
-        for i in 0..width {
-            lanes[i] = larger(lanes[i], lanes[i + width]);
-        }
-    }
-    rest.iter().copied().fold(lanes[0], larger)
-}
-
-/// Runs `f` compiled for the widest vectors that this processor has. Only what is inlined into `f`
-/// gains. Rust never fuses or reorders f32 operations, so the bytes stay those of plain code.
-#[inline]
-pub(crate) fn vectorised<R>(f: impl FnOnce() -> R) -> R {
-    static ARCH: LazyLock<pulp::Arch> = LazyLock::new(pulp::Arch::new);
-    #[cfg(target_arch = "x86_64")]
-    if *wide::IS_HERE {
-        return wide::run(f);
-    }
-    ARCH.dispatch(f)
-}
-
-/// Registers of 512 bits, which `pulp` has only behind a feature that other crates would be built with, too.
-#[cfg(target_arch = "x86_64")]
-#[allow(unsafe_code, reason = "whether the processor has the instructions is asked first")]
-mod wide {
-    use std::sync::LazyLock;
-
-    pub(super) static IS_HERE: LazyLock<bool> = LazyLock::new(|| {
-        is_x86_feature_detected!("avx512f")
-            && is_x86_feature_detected!("avx512vl")
-            && is_x86_feature_detected!("avx512bw")
-            && is_x86_feature_detected!("avx512dq")
-    });
-
-    pub(super) fn run<R>(f: impl FnOnce() -> R) -> R {
-        #[target_feature(enable = "avx512f,avx512vl,avx512bw,avx512dq")]
-        fn compiled<R>(f: impl FnOnce() -> R) -> R {
-            f()
-        }
-        assert!(*IS_HERE, "a processor without AVX-512");
-        // SAFETY: the processor has the instructions.
-        unsafe { compiled(f) }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -163,7 +108,8 @@ mod tests {
             close("exp", exp(x) / libm::exp(d) as f32, 1.0, 4e-7);
             close("sigmoid", sigmoid(x), 1.0 / (1.0 + libm::exp(-d)), 2e-7);
             close("tanh", tanh(x), libm::tanh(d), 3e-7);
-            close("erf", erf(x), libm::erf(d), 5e-7);
+            let distribution = normal_distribution(x, normal_density(x));
+            close("normal", distribution, 0.5 * libm::erfc(-d / 2f64.sqrt()), 4e-7);
         }
     }
 
@@ -172,6 +118,8 @@ mod tests {
         assert!(exp(-1e30) < 1e-37 && exp(1e30) > 1e37);
         assert_eq!((sigmoid(-200.0) < 1e-30, sigmoid(200.0)), (true, 1.0));
         assert_eq!((tanh(-200.0), tanh(200.0)), (-1.0, 1.0));
-        assert!(exp(f32::NAN).is_nan() && tanh(f32::NAN).is_nan() && erf(f32::NAN).is_nan());
+        assert!(
+            exp(f32::NAN).is_nan() && tanh(f32::NAN).is_nan() && normal_distribution(f32::NAN, 1.0).is_nan()
+        );
     }
 }

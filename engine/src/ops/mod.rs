@@ -27,6 +27,7 @@ pub(super) mod testing;
 mod winograd;
 
 use super::buffer::Buffer;
+use simd::vectorised;
 
 /// Negative values become 0.
 #[inline(always)]
@@ -38,7 +39,7 @@ fn rectify(values: &mut [f32]) {
 
 /// Zeroes a gradient at the places at which the rectifier let nothing through.
 fn rectify_gradient(gradient: &mut [f32], result: &[f32]) {
-    math::vectorised(
+    vectorised(
         #[inline(always)]
         || {
             for (g, &r) in gradient.iter_mut().zip(result) {
@@ -50,7 +51,7 @@ fn rectify_gradient(gradient: &mut [f32], result: &[f32]) {
 
 /// Adds `values` to `sum`.
 pub(super) fn add(sum: &mut [f32], values: &[f32]) {
-    math::vectorised(
+    vectorised(
         #[inline(always)]
         || {
             for (sum, value) in sum.iter_mut().zip(values) {
@@ -62,7 +63,7 @@ pub(super) fn add(sum: &mut [f32], values: &[f32]) {
 
 /// Adds to `sums` the rows of `matrix`, top to bottom.
 fn add_rows(sums: &mut [f32], matrix: &[f32]) {
-    math::vectorised(
+    vectorised(
         #[inline(always)]
         || {
             for row in matrix.chunks_exact(sums.len()) {
@@ -84,7 +85,7 @@ fn column_sums(matrix: &[f32], width: usize) -> Buffer {
 /// Sum of squares, in f64: no square of an f32 overflows or vanishes there, and the sum of any layer is good
 /// to 1e-10.
 pub(super) fn square(values: &[f32]) -> f64 {
-    math::vectorised(
+    vectorised(
         #[inline(always)]
         || {
             let mut lanes = [0.0f64; 16];

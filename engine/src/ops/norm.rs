@@ -7,6 +7,7 @@ use crate::buffer::Buffer;
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
+use simd::vectorised;
 
 /// Added to a variance before its root is taken, PyTorch's default.
 const EPSILON: f32 = 1e-5;
@@ -123,7 +124,7 @@ impl Operation for GroupNorm {
         let mut y = Buffer::any(x.len());
         let image = height * width * c;
         let images = x.values().chunks_exact(image).zip(y.chunks_exact_mut(image));
-        math::vectorised(
+        vectorised(
             #[inline(always)]
             || {
                 for (x, y) in images {
@@ -158,7 +159,7 @@ impl Operation for GroupNorm {
         let images = x.values().chunks_exact(size).zip(dy.chunks_exact(size)).zip(dx.chunks_exact_mut(size));
         for ((x, dy), dx) in images {
             let image = Image { x, dy, weight: weight.values() };
-            math::vectorised(
+            vectorised(
                 #[inline(always)]
                 || self.image_gradient(image, dx, &mut dw, &mut db),
             );
@@ -194,7 +195,7 @@ impl Operation for LayerNorm {
         let mut y = Buffer::any(x.len());
         let c = weight.len();
         let rows = x.values().chunks_exact(c).zip(y.chunks_exact_mut(c));
-        math::vectorised(
+        vectorised(
             #[inline(always)]
             || {
                 for (x, y) in rows {
@@ -219,7 +220,7 @@ impl Operation for LayerNorm {
         let mut hat = vec![0.0f32; c];
         let mut scaled = vec![0.0f32; c];
         let rows = x.values().chunks_exact(c).zip(dy.chunks_exact(c)).zip(dx.chunks_exact_mut(c));
-        math::vectorised(
+        vectorised(
             #[inline(always)]
             || {
                 for ((x, dy), dx) in rows {

@@ -3,12 +3,12 @@
 //! candle's own `max_pool2d` divides the gradient by the window's area and shares it among ties; here
 //! the whole gradient goes to the first maximum, as in PyTorch.
 
-use super::math;
 use super::patches::Window;
 use crate::buffer::Buffer;
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
+use simd::vectorised;
 use std::hint::select_unpredictable;
 use std::ops::Range;
 
@@ -104,7 +104,7 @@ impl Operation for MaxPool {
         let mut chosen = vec![0; y.len()];
         let results = &mut y[..];
         let side = self.window.side;
-        math::vectorised(
+        vectorised(
             #[inline(always)]
             || {
                 slide(

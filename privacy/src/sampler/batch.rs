@@ -13,7 +13,7 @@ use super::{
     Kind,
     table::{CUT_BITS, NARROW_BITS, OFFSET_BITS, SLOT_BITS, SURE_BITS, Slot, TRIAL_BITS, Table},
 };
-use crate::widest::widest;
+use simd::vectorised;
 
 /// Attempts at a time.
 const BATCH: usize = 512;
@@ -120,7 +120,7 @@ impl Batch {
     /// Proposes for all, with the widest vectors that this machine has.
     pub(super) fn propose(&mut self, table: &Table) {
         self.look(table);
-        widest(
+        vectorised(
             #[inline(always)]
             || self.propose_anywhere(table),
         );

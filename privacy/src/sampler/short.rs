@@ -26,8 +26,8 @@ use super::{
     fixed::Fixed,
     table::{Ratio, aliases, density, probabilities},
 };
-use crate::widest::widest;
 use keystream::{Columns, SHEAF};
+use simd::vectorised;
 
 const SLOT_BITS: u32 = 12;
 const SLOTS: usize = 1 << SLOT_BITS;
@@ -258,7 +258,7 @@ impl Draws<'_> {
     pub fn next_batch(&mut self) -> &[i32; DRAWS] {
         self.columns.next(&mut self.words);
         look(&self.sampler.slots, &self.words, &mut self.slots);
-        widest(
+        vectorised(
             #[inline(always)]
             || self.propose(),
         );

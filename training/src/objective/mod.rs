@@ -276,6 +276,11 @@ pub trait Objective: Send {
         Err(ObjectiveError::Data("this model does not tell the classes of its examples".into()))
     }
 
+    /// Most threads that it computes with, if that is limited; the steps between its gradients keep to it, too.
+    fn threads(&self) -> Option<usize> {
+        None
+    }
+
     /// Whether [`Self::walk`] does the steps of a local run, so that nobody asks for one gradient after the other.
     fn can_walk(&mut self) -> bool {
         false

@@ -8,6 +8,7 @@ use super::{
 use crate::{
     ClippedGradients, EvaluateJob, LocalResult, Measured, Offer, Opened, Progress, RecordBound, Report,
     Scores, Share, Train, TrainError, TrainJob,
+    cores::Cores,
     local::{batch_order, diverged, finished, step_size},
     steps::run_privately,
     steps_due,
@@ -288,6 +289,12 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         self.objective.begin(self.client.number, batches, seed)
     }
 
+    /// Threads for the steps: the model's; if it names none, one for a simulated client and all for a worker.
+    fn cores(&self) -> Cores {
+        let unnamed = || if self.client.number.is_some() { 1 } else { rayon::current_num_threads() };
+        Cores(self.objective.threads().unwrap_or_else(unnamed))
+    }
+
     /// Memory for weights and gradient. The model looks at one place for each and overwrites the gradient with every
     /// answer. So a rule that takes gradients elsewhere, too, keeps its weights apart, and mini-batches that are
     /// computed in parts are added up apart.
@@ -311,6 +318,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         }
         let memory = self.memory()?;
         let mut local_steps = LocalSteps::within(&job.model, &job.plan, step_size(job), memory);
+        let cores = self.cores();
         let mut start_loss = None;
         if job.plan.start_loss {
             start_loss = Some(mean_loss(&self.objective.evaluate(
@@ -328,7 +336,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
             self.begin(epoch, &parts.examples)?;
             for number in 0..parts.of_batch.len() {
                 let mut passes = 0;
-                loss += local_steps.step(|w, gradient| {
+                loss += local_steps.step_on(&cores, |w, gradient| {
                     let step = Step { number, again: passes > 0 };
                     passes += 1;
                     gradient_of_parts(&mut *self.objective, &parts, step, w, gradient)
@@ -427,8 +435,8 @@ impl<O: Objective> ClippedGradients for Records<'_, O> {
         self.local.examples
     }
 
-    fn has_one_thread(&self) -> bool {
-        self.local.client.number.is_some()
+    fn cores(&self) -> Cores {
+        self.local.cores()
     }
 
     fn clipped_sum(

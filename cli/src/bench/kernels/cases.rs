@@ -11,6 +11,7 @@ use engine::{
     cuda::{Descent, Device},
 };
 use std::{convert::Infallible, sync::Arc};
+use training::Cores;
 
 /// Factor of the vector that is added to another.
 const WEIGHT: f32 = 0.3;
@@ -87,7 +88,7 @@ impl Case {
             Self::Encode => CpuKernel::Encode { sums: vec![0; length], x: x() },
             _ => return CpuKernel::Step(Box::new(self.after_one_step(length))),
         };
-        kernel.call();
+        kernel.call(Cores(1));
         kernel
     }
 
@@ -143,14 +144,15 @@ pub(super) enum CpuKernel {
 }
 
 impl CpuKernel {
-    pub(super) fn call(&mut self) {
+    /// Calls the kernel; a step divides itself among the cores.
+    pub(super) fn call(&mut self, cores: Cores) {
         match self {
             Self::Combine { to, x } => axpy(to, WEIGHT, x),
             Self::Square { found, x } => *found = norm(x),
             Self::Encode { sums, x } => fold_into(sums, x, QUANTA),
             // What the last step has left serves as the gradient.
             Self::Step(steps) => {
-                let Ok(()) = steps.step(|_, _| Ok::<_, Infallible>(()));
+                let Ok(()) = steps.step_on(&cores, |_, _| Ok::<_, Infallible>(()));
             }
         }
     }

@@ -14,6 +14,7 @@ use engine::cuda::{Device, default_folder};
 use rayon::{ThreadPool, prelude::*};
 use serde_json::json;
 use std::{fmt::Display, hint::black_box, str::FromStr, time::Instant};
+use training::Cores;
 
 /// Scalars of the vectors that kernels are checked on: no multiple of four.
 const CHECKED: usize = 1_000_005;
@@ -25,7 +26,7 @@ const GPU_CALLS: u32 = 10;
 /// Checks the kernels of local steps and of sums, then measures them in GB/s, against a copy (`y = x`, read and written
 /// bytes) in turns.
 ///
-/// Each thread of a CPU has a part of the vectors, as clients of a simulation have theirs. Ends with 1 if an error is above
+/// The threads of a CPU share a local step, and have a part each of other vectors. Ends with 1 if an error is above
 /// its bound. JSON: one object a line for each kernel, with kernel, device, parameters, threads (of the CPU), bytes (that
 /// one call must read and write), seconds (median), gigabytes_per_second, copy_gigabytes_per_second, ratio (above 1 where
 /// more is read than written), processor_ratio (of a CPU's processor times, for a machine that has other things to do),
@@ -123,10 +124,14 @@ fn on_cpu(args: &Args, pool: &ThreadPool, case: Case) -> Result<KernelFigures, F
     let length = args.parameters.get() as usize;
     let threads = usize::from(args.threads);
     let parts = || (0..threads).map(|thread| (length + thread) / threads);
-    let mut kernels: Vec<CpuKernel> = parts().map(|part| case.on_cpu(part)).collect();
+    let mut kernels: Vec<CpuKernel> = if Case::STEPS.contains(&case) {
+        vec![case.on_cpu(length)]
+    } else {
+        parts().map(|part| case.on_cpu(part)).collect()
+    };
     let mut copies: Vec<[Vec<f32>; 2]> = parts().map(|part| [vec![0.0; part], numbers(part, 0)]).collect();
     let call = || {
-        pool.install(|| kernels.par_iter_mut().for_each(|kernel| black_box(kernel).call()));
+        pool.install(|| kernels.par_iter_mut().for_each(|kernel| black_box(kernel).call(Cores(threads))));
         Ok(())
     };
     let copy = || {
@@ -272,7 +277,7 @@ mod tests {
     fn a_timed_step_moves_the_weights() {
         for case in Case::STEPS {
             let mut kernel = case.on_cpu(1_003);
-            kernel.call();
+            kernel.call(Cores(1));
             assert!(difference(&kernel.result(), &case.exact(1_003)) > 1e-3, "{case:?}");
         }
     }

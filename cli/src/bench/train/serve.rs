@@ -46,7 +46,9 @@ pub(super) fn serve(text: &str) -> Result<(), Failure> {
         for _ in 0..steps {
             let began = Instant::now();
             loss = local_steps
-                .step(|w, gradient| model.gradient(w, &batch, gradient).map(|outcome| outcome.loss))
+                .step_on(&model, |w, gradient| {
+                    model.gradient(w, &batch, gradient).map(|outcome| outcome.loss)
+                })
                 .map_err(|error| Failure::internal(error.to_string()))?;
             walls.push(began.elapsed().as_secs_f64() * 1e3);
         }

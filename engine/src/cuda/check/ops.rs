@@ -220,10 +220,11 @@ fn rows(lane: &Arc<Lane>) -> Result<Vec<Case<'static>>> {
         ));
     }
     for [b, t, h] in [[1, 2, 1], [3, 6, 5], [2, 9, 33]] {
-        let operands: [(&[usize], Lay); 3] =
-            [(&[b, t, 4 * h], Lay::Rows), (&[4 * h, h], Lay::Rows), (&[4 * h], Lay::Rows)];
+        let shapes: [&[usize]; 5] = [&[b, t, 3], &[4 * h, 3], &[4 * h], &[4 * h, h], &[4 * h]];
+        let operands = shapes.map(|shape| (shape, Lay::Rows));
         cases.push(case(format!("recurrence {b}×{t}×{h}"), &operands, Lay::Rows, |v| {
-            lstm::recurrence(&v[0], &v[1], &v[2])
+            let of_input = lstm::Projection { weight: &v[1], bias: &v[2] };
+            lstm::lstm(&v[0], of_input, lstm::Projection { weight: &v[3], bias: &v[4] })
         }));
     }
     for (n, width, count, length) in [(5, 4, 6, 3), (31, 33, 700, 7)] {

@@ -11,11 +11,12 @@ mod near;
 mod order;
 mod pack;
 mod tile;
+mod transpose;
 mod vector;
 
 use crate::buffer::Buffer;
 use std::ops::Range;
-use tile::{BEST, Kernel, ROWS_MAX, Tile};
+use tile::{BEST, Kernel, Starts, Tile};
 
 /// Largest depth that one pass over the panels takes, so that a panel stays in the nearest caches.
 const DEPTH: usize = 512;
@@ -251,44 +252,37 @@ fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n
     c.check(m, n);
     assert!(panels.len() >= pack::packed_length(kernel, depth, n), "right factor too short");
 
-    let tiles = m.div_ceil(kernel.rows);
-    let at_once = (BLOCK / (depth * kernel.rows)).max(1);
-    let blocks = (0..tiles).step_by(at_once).map(|first| first..tiles.min(first + at_once));
-    for (block, (first, used, _)) in
-        blocks.flat_map(|block| std::iter::repeat(block).zip(pack::panels(kernel, n)))
-    {
-        for i in block {
-            let start = m * i / tiles;
-            let rows = m * (i + 1) / tiles - start;
-            let mut offsets = [0; ROWS_MAX];
-            for (r, offset) in offsets.iter_mut().enumerate().take(rows) {
-                *offset = match left.rows {
-                    Rows::Every { distance, .. } => (start + r) * distance,
-                    Rows::At(offsets) => offsets[start + r],
+    let at_once = (BLOCK / (depth * kernel.rows)).max(1) * kernel.rows;
+    for top in (0..m).step_by(at_once) {
+        let tiles = kernel.tiles(top..m.min(top + at_once));
+        for (first, used, _) in pack::panels(kernel, n) {
+            for rows in tiles.clone() {
+                let (offset, starts) = match left.rows {
+                    Rows::Every { distance, .. } => (rows.start * distance, Starts::Every(distance)),
+                    Rows::At(offsets) => (0, Starts::At(offsets[rows.clone()].as_ptr())),
                 };
+                let (result, base, base_stride) = c.place(rows.start, first);
+                let tile = Tile {
+                    left: left.data[offset..].as_ptr(),
+                    starts,
+                    rows: rows.len(),
+                    column: left.column,
+                    run: left.run,
+                    segments: left.segments.as_ptr(),
+                    count: left.segments.len(),
+                    right: panels[first * depth..].as_ptr(),
+                    apart: None,
+                    result,
+                    stride: c.stride,
+                    columns: used,
+                    add: c.add,
+                    base,
+                    base_stride,
+                };
+                // SAFETY: the assertions above bound every index that the tile reaches; the destination is
+                // borrowed exclusively and its rows do not overlap; the kernel suits this processor.
+                unsafe { (kernel.run)(&tile) }
             }
-            let (result, base, base_stride) = c.place(start, first);
-            let tile = Tile {
-                left: left.data.as_ptr(),
-                offsets,
-                rows,
-                adjacent: matches!(left.rows, Rows::Every { distance: 1, .. }),
-                column: left.column,
-                run: left.run,
-                segments: left.segments.as_ptr(),
-                count: left.segments.len(),
-                right: panels[first * depth..].as_ptr(),
-                apart: None,
-                result,
-                stride: c.stride,
-                columns: used,
-                add: c.add,
-                base,
-                base_stride,
-            };
-            // SAFETY: the assertions above bound every index that the tile reaches; the destination is
-            // borrowed exclusively and its rows do not overlap; the kernel suits this processor.
-            unsafe { (kernel.run)(&tile) }
         }
     }
 }

@@ -4,21 +4,23 @@
 //! few places in the nearest cache and push each other out of it. Where many panels need them, they are copied side by
 //! side first. Every sum has the same terms in the same order as without that.
 
-#[cfg(target_arch = "x86_64")]
-use super::pack::block16;
 use super::pack::panels;
-use super::tile::{Kernel, ROWS_MAX, Tile};
+use super::tile::{Kernel, Starts, Tile};
+use super::transpose::transpose;
+use super::vector::prefetch;
 use super::{BLOCK, Matrix, Target};
 use crate::buffer::Buffer;
-use crate::ops::math::vectorised;
+use simd::vectorised;
 use std::ops::Range;
 
 /// Columns of the right factor from which on it pays.
 const MANY: usize = 128;
 /// Scalars in 4 KiB.
 const PAGE: usize = 1_024;
-/// Scalars that are copied at once, whatever the number of rows: what is too many is overwritten by the next step, or
-/// lies behind the last one.
+/// Steps along the depth that are copied tile by tile, while as many after them are prefetched.
+const STEPS: usize = 8;
+/// Most scalars that are copied at once, whatever the number of rows: what is too many is overwritten by the next
+/// step, or lies behind the last one.
 const AT_ONCE: usize = 16;
 
 /// Whether it pays, for a right factor of `n` columns.
@@ -43,9 +45,8 @@ pub(super) fn multiply(
     }
     c.check(m, n);
     let a = Matrix { data: &a.data[depth.start * a.column..], ..a };
-    let count = m.div_ceil(kernel.rows);
-    let tiles: Vec<Range<usize>> = (0..count).map(|i| m * i / count..m * (i + 1) / count).collect();
-    let at_once = (BLOCK / (run * kernel.rows)).clamp(1, count);
+    let tiles: Vec<Range<usize>> = kernel.tiles(0..m).collect();
+    let at_once = (BLOCK / (run * kernel.rows)).clamp(1, tiles.len());
     let room = run * kernel.rows + AT_ONCE;
     let mut near = Buffer::any(at_once * room);
     for block in tiles.chunks(at_once) {
@@ -58,9 +59,8 @@ pub(super) fn multiply(
                 let (result, base, base_stride) = c.place(rows.start, column);
                 let tile = Tile {
                     left: left.as_ptr(),
-                    offsets: [0; ROWS_MAX],
+                    starts: Starts::Every(1),
                     rows: rows.len(),
-                    adjacent: true,
                     column: rows.len(),
                     run,
                     segments: &0,
@@ -87,21 +87,24 @@ fn bring(kernel: Kernel, a: Matrix<'_>, run: usize, tiles: &[Range<usize>], near
     let room = run * kernel.rows + AT_ONCE;
     if a.row != 1 {
         for (rows, to) in tiles.iter().zip(near.chunks_exact_mut(room)) {
-            turn(kernel, Matrix { data: &a.data[rows.start * a.row..], ..a }, rows.len(), run, to);
+            let from = Matrix { data: &a.data[rows.start * a.row..], ..a };
+            transpose(kernel, from, rows.len(), run, to, rows.len());
         }
         return;
     }
     vectorised(
         #[inline(always)]
         || {
-            for p in 0..run {
-                let from = &a.data[p * a.column..];
+            for top in (0..run).step_by(STEPS) {
                 for (rows, to) in tiles.iter().zip(near.chunks_exact_mut(room)) {
-                    let from = &from[rows.start..];
-                    let to = &mut to[p * rows.len()..];
-                    match (from.first_chunk::<AT_ONCE>(), to.first_chunk_mut::<AT_ONCE>()) {
-                        (Some(from), Some(to)) => *to = *from,
-                        _ => to[..rows.len()].copy_from_slice(&from[..rows.len()]),
+                    for p in top..run.min(top + STEPS) {
+                        let from = &a.data[p * a.column + rows.start..];
+                        let to = &mut to[p * rows.len()..];
+                        prefetch(from.as_ptr().wrapping_add(STEPS * a.column));
+                        match kernel.lanes {
+                            8 => copy::<8>(from, to, rows.len()),
+                            _ => copy::<AT_ONCE>(from, to, rows.len()),
+                        }
                     }
                 }
             }
@@ -109,31 +112,12 @@ fn bring(kernel: Kernel, a: Matrix<'_>, run: usize, tiles: &[Range<usize>], near
     );
 }
 
-/// Copies `count` rows of `a` that are contiguous (or not, which is slow), turned.
-#[allow(unsafe_code, reason = "a transposition in registers")]
-#[cfg_attr(
-    not(target_arch = "x86_64"),
-    allow(unused_mut, unused_variables, reason = "only x86-64 has a wide path")
-)]
-fn turn(kernel: Kernel, a: Matrix<'_>, count: usize, run: usize, to: &mut [f32]) {
-    let mut done = 0;
-    #[cfg(target_arch = "x86_64")]
-    if a.column == 1 && kernel.lanes == 16 {
-        done = run / 16 * 16;
-        assert!(
-            (count - 1) * a.row + done <= a.data.len() && run * count + AT_ONCE <= to.len(),
-            "left factor too short"
-        );
-        for p in (0..done).step_by(16) {
-            // SAFETY: `count` runs of 16 scalars lie in `a`, and 16 rows of 16 in `to`, each of which is written after
-            // the one that reaches into it; a kernel of 16 lanes says that the processor has the instructions.
-            unsafe { block16(a.data[p..].as_ptr(), a.row, count, to[p * count..].as_mut_ptr(), count) }
-        }
-    }
-    for (p, to) in to.chunks_exact_mut(count).enumerate().take(run).skip(done) {
-        for (r, to) in to.iter_mut().enumerate() {
-            *to = a.data[r * a.row + p * a.column];
-        }
+/// Copies `count` scalars, and `N` where both sides have as many.
+#[inline(always)]
+fn copy<const N: usize>(from: &[f32], to: &mut [f32], count: usize) {
+    match (from.first_chunk::<N>(), to.first_chunk_mut::<N>()) {
+        (Some(from), Some(to)) => *to = *from,
+        _ => to[..count].copy_from_slice(&from[..count]),
     }
 }
 

@@ -5,7 +5,7 @@
 //! numbers in the same way, so that which one is taken never shows in a result.
 
 use super::pack::{self, packed_length, panels};
-use super::tile::{Kernel, ROWS_MAX, Tile};
+use super::tile::{Kernel, Starts, Tile};
 use super::{DEPTH, Matrix, Target, multiply_plain};
 use crate::buffer::Buffer;
 use std::ops::Range;
@@ -145,27 +145,25 @@ impl Product<'_> {
 
     /// The rows of the tiles.
     fn tiles(&self) -> impl Iterator<Item = Range<usize>> + use<> {
-        let m = self.m;
-        let count = self.m.div_ceil(self.kernel.rows);
-        (0..count).map(move |i| m * i / count..m * (i + 1) / count)
+        self.kernel.tiles(0..self.m)
     }
 
+    #[inline(always)]
     #[allow(unsafe_code, reason = "the kernel takes pointers; every bound is checked here")]
     fn tile(&mut self, rows: Range<usize>, right: Columns<'_>, depth: Range<usize>) {
         let kernel = self.kernel;
         let a = self.a;
         let mut c = self.c.part(depth.start == 0);
         let (result, base, base_stride) = c.place(rows.start, right.first);
-        let width = right.used.next_multiple_of(kernel.lanes);
+        let width = kernel.width(right.used);
         assert!(
             (depth.len() - 1) * right.apart.unwrap_or(width) + width <= right.data.len(),
             "right factor too short"
         );
         let tile = Tile {
-            left: a.data.as_ptr(),
-            offsets: std::array::from_fn::<_, ROWS_MAX, _>(|r| (rows.start + r) * a.row),
+            left: a.data[rows.start * a.row..].as_ptr(),
+            starts: Starts::Every(a.row),
             rows: rows.len(),
-            adjacent: a.row == 1,
             column: a.column,
             run: depth.len(),
             segments: &(depth.start * a.column),

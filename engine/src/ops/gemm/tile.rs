@@ -6,27 +6,33 @@
 
 #![allow(unsafe_code, reason = "a matrix kernel; `multiply` in `mod.rs` checks every bound")]
 
+use super::transpose::Square;
 use super::vector::{Plain, Vector, prefetch};
 use crate::buffer::LINE;
+use std::ops::Range;
 use std::sync::LazyLock;
-
-/// Rows of the largest tile.
-pub(super) const ROWS_MAX: usize = 12;
 
 /// Steps along the depth by which the factors are prefetched, since they do not fit the nearest cache.
 const AHEAD: usize = 16;
+
+/// Offsets of the rows of a tile's left factor.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Starts {
+    /// Multiples of this distance.
+    Every(usize),
+    /// A list of them.
+    At(*const usize),
+}
 
 /// One call of the kernel.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tile {
     /// First element of the left factor, before any offset.
     pub(super) left: *const f32,
-    /// Offset of each row.
-    pub(super) offsets: [usize; ROWS_MAX],
+    /// Starts of its rows.
+    pub(super) starts: Starts,
     /// Rows in use, at least 1.
     pub(super) rows: usize,
-    /// Rows are neighbours: offset `i` is `offset 0 + i`.
-    pub(super) adjacent: bool,
     /// Distance of one step along the depth.
     pub(super) column: usize,
     /// Steps in a segment.
@@ -65,6 +71,24 @@ pub(super) struct Kernel {
     /// Safety: every element that the tile names lies in borrowed memory, the result in exclusively
     /// borrowed memory, and the processor has the kernel's instructions.
     pub(super) run: unsafe fn(&Tile),
+    /// Transposes in registers, if there are instructions for it.
+    pub(super) square: Option<Square>,
+}
+
+impl Kernel {
+    /// Width of a panel with so many columns in use.
+    pub(super) fn width(self, used: usize) -> usize {
+        if used > self.lanes { 2 * self.lanes } else { self.lanes }
+    }
+
+    /// The rows of each tile: as few tiles as can be, and as equal.
+    pub(super) fn tiles(self, rows: Range<usize>) -> impl Iterator<Item = Range<usize>> + Clone {
+        let count = rows.len().div_ceil(self.rows);
+        let least = rows.len() / count.max(1);
+        let larger = rows.len() - least * count;
+        let start = move |i: usize| rows.start + i * least + i.min(larger);
+        (0..count).map(move |i| start(i)..start(i + 1))
+    }
 }
 
 /// The fastest kernel that this processor can run.
@@ -73,14 +97,22 @@ pub(super) static BEST: LazyLock<Kernel> = LazyLock::new(|| *available().last().
 /// All kernels that this processor can run, slowest first.
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_mut, reason = "only x86-64 has a wide path"))]
 pub(super) fn available() -> Vec<Kernel> {
-    let mut kernels = vec![Kernel { name: "plain Rust", lanes: 8, rows: 6, run: plain::run }];
+    let mut kernels = vec![Kernel { name: "plain Rust", lanes: 8, rows: 6, run: plain::run, square: None }];
     #[cfg(target_arch = "x86_64")]
     {
         if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") {
-            kernels.push(Kernel { name: "AVX2", lanes: 8, rows: 6, run: avx2::run });
+            let square: Square = super::transpose::avx2;
+            kernels.push(Kernel { name: "AVX2", lanes: 8, rows: 6, run: avx2::run, square: Some(square) });
         }
         if is_x86_feature_detected!("avx512f") {
-            kernels.push(Kernel { name: "AVX-512", lanes: 16, rows: 12, run: avx512::run });
+            let square: Square = super::transpose::avx512;
+            kernels.push(Kernel {
+                name: "AVX-512",
+                lanes: 16,
+                rows: 12,
+                run: avx512::run,
+                square: Some(square),
+            });
         }
     }
     kernels
@@ -94,17 +126,20 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
     // SAFETY: the caller's contract.
     unsafe {
         let mut sums = [[V::splat(0.0); N]; R];
-        let offsets: [usize; R] = std::array::from_fn(|r| t.offsets[r]);
+        let offsets: [usize; R] = match t.starts {
+            Starts::Every(distance) => std::array::from_fn(|r| r * distance),
+            Starts::At(offsets) => offsets.cast::<[usize; R]>().read(),
+        };
         let mut right = t.right;
         let apart = t.apart.unwrap_or_default();
         // Rows of a large result lie far apart and in no cache; they come while the sums are formed.
         for r in 0..R {
-            for v in 0..N {
-                prefetch(t.result.wrapping_add(r * t.stride + v * V::LANES));
+            for line in 0..(N * V::LANES).div_ceil(LINE) {
+                prefetch(t.result.wrapping_add(r * t.stride + line * LINE));
             }
         }
         for s in 0..t.count {
-            let mut left = t.left.add(*t.segments.add(s) + if ADJACENT { offsets[0] } else { 0 });
+            let mut left = t.left.add(*t.segments.add(s));
             for _ in 0..t.run {
                 let b: [V; N] = std::array::from_fn(|v| V::load(right.add(v * V::LANES)));
                 if ADJACENT {
@@ -125,19 +160,49 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
                 left = left.wrapping_add(t.column);
             }
         }
-        for (r, sums) in sums.into_iter().enumerate() {
-            for (v, sum) in sums.into_iter().enumerate() {
-                let to = t.result.add(r * t.stride + v * V::LANES);
-                let base = t.base.add(r * t.base_stride + v * V::LANES);
-                let left = t.columns - v * V::LANES;
-                if left >= V::LANES {
-                    let sum = if t.add { V::load(base).add(sum) } else { sum };
-                    sum.store(to);
-                } else {
-                    let sum = if t.add { V::load_part(base, left).add(sum) } else { sum };
-                    sum.store_part(to, left);
+        store(t, sums);
+    }
+}
+
+/// Writes the sums of a tile. Each loop is without a branch, so that the sums stay in their registers.
+///
+/// SAFETY: as `compute`.
+#[inline(always)]
+#[allow(clippy::needless_range_loop, reason = "an iterator over the sums takes them to memory")]
+unsafe fn store<V: Vector, const R: usize, const N: usize>(t: &Tile, mut sums: [[V; N]; R]) {
+    let Tile { result, stride, base, base_stride, .. } = *t;
+    let last = (N - 1) * V::LANES;
+    let used = t.columns - last;
+    // SAFETY: the caller's contract.
+    unsafe {
+        if used == V::LANES {
+            if t.add {
+                for r in 0..R {
+                    for v in 0..N {
+                        sums[r][v] = V::load(base.add(r * base_stride + v * V::LANES)).add(sums[r][v]);
+                    }
                 }
             }
+            for r in 0..R {
+                for v in 0..N {
+                    sums[r][v].store(result.add(r * stride + v * V::LANES));
+                }
+            }
+            return;
+        }
+        if t.add {
+            for r in 0..R {
+                for v in 0..N - 1 {
+                    sums[r][v] = V::load(base.add(r * base_stride + v * V::LANES)).add(sums[r][v]);
+                }
+                sums[r][N - 1] = V::load_part(base.add(r * base_stride + last), used).add(sums[r][N - 1]);
+            }
+        }
+        for r in 0..R {
+            for v in 0..N - 1 {
+                sums[r][v].store(result.add(r * stride + v * V::LANES));
+            }
+            sums[r][N - 1].store_part(result.add(r * stride + last), used);
         }
     }
 }
@@ -145,7 +210,7 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
 macro_rules! kernel {
     ($(#[$attribute:meta])* $name:ident, $vector:ty, $largest:literal, [$($rows:literal)*]) => {
         mod $name {
-            use super::{Tile, Vector, compute};
+            use super::{Starts, Tile, Vector, compute};
 
             $(#[$attribute])*
             unsafe fn tile<const R: usize, const N: usize, const A: bool, const P: bool>(t: &Tile) {
@@ -164,9 +229,10 @@ macro_rules! kernel {
             }
 
             pub(super) unsafe fn run(t: &Tile) {
+                let is_adjacent = matches!(t.starts, Starts::Every(1));
                 // SAFETY: the caller's contract.
                 unsafe {
-                    match (t.columns > <$vector as Vector>::LANES, t.apart, t.adjacent) {
+                    match (t.columns > <$vector as Vector>::LANES, t.apart, is_adjacent) {
                         (true, Some(_), _) => rows::<2, false, false>(t),
                         (true, None, true) => rows::<2, true, true>(t),
                         (true, None, false) => rows::<2, false, true>(t),

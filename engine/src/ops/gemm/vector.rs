@@ -90,9 +90,10 @@ impl Vector for Plain {
 mod x86 {
     use super::Vector;
     use std::arch::x86_64::{
-        __m256, __m512, _mm256_add_ps, _mm256_fmadd_ps, _mm256_loadu_ps, _mm256_set1_ps, _mm256_storeu_ps,
-        _mm512_add_ps, _mm512_fmadd_ps, _mm512_loadu_ps, _mm512_mask_storeu_ps, _mm512_maskz_loadu_ps,
-        _mm512_set1_ps, _mm512_storeu_ps,
+        __m256, __m256i, __m512, _mm256_add_ps, _mm256_cmpgt_epi32, _mm256_fmadd_ps, _mm256_loadu_ps,
+        _mm256_maskload_ps, _mm256_maskstore_ps, _mm256_set1_epi32, _mm256_set1_ps, _mm256_setr_epi32,
+        _mm256_storeu_ps, _mm512_add_ps, _mm512_fmadd_ps, _mm512_loadu_ps, _mm512_mask_storeu_ps,
+        _mm512_maskz_loadu_ps, _mm512_set1_ps, _mm512_storeu_ps,
     };
 
     #[inline(always)]
@@ -101,6 +102,11 @@ mod x86 {
     }
 
     // SAFETY of every block below: the trait's contract.
+    #[inline(always)]
+    unsafe fn lanes_below(n: usize) -> __m256i {
+        unsafe { _mm256_cmpgt_epi32(_mm256_set1_epi32(n as i32), _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7)) }
+    }
+
     impl Vector for __m512 {
         const LANES: usize = 16;
 
@@ -155,11 +161,7 @@ mod x86 {
 
         #[inline(always)]
         unsafe fn load_part(from: *const f32, n: usize) -> Self {
-            let mut lanes = [0.0; 8];
-            unsafe {
-                std::ptr::copy_nonoverlapping(from, lanes.as_mut_ptr(), n);
-                _mm256_loadu_ps(lanes.as_ptr())
-            }
+            unsafe { _mm256_maskload_ps(from, lanes_below(n)) }
         }
 
         #[inline(always)]
@@ -169,11 +171,7 @@ mod x86 {
 
         #[inline(always)]
         unsafe fn store_part(self, to: *mut f32, n: usize) {
-            let mut lanes = [0.0; 8];
-            unsafe {
-                _mm256_storeu_ps(lanes.as_mut_ptr(), self);
-                std::ptr::copy_nonoverlapping(lanes.as_ptr(), to, n);
-            }
+            unsafe { _mm256_maskstore_ps(to, lanes_below(n), self) }
         }
 
         #[inline(always)]

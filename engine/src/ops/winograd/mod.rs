@@ -1,26 +1,26 @@
-//! Convolution with 3×3 windows of stride 1 by fewer multiplications: Winograd's F(4×4, 3×3) (Lavin and
-//! Gray 2016, arXiv:1509.09308).
+//! Convolution with 3×3 or 5×5 windows of stride 1 by fewer multiplications: Winograd's F(4×4, 3×3) and F(2×2, 5×5)
+//! (Lavin and Gray 2016, arXiv:1509.09308).
 //!
-//! A tile of 4×4 results comes from one of 6×6 pixels. Pixels and filters are brought to 36 points, where
-//! the convolution is a product over channels at each point: 36 multiplications where 144 were. The gradient
+//! A tile of 4×4 or 2×2 results comes from one of 6×6 pixels. Pixels and filters are brought to 36 points, where
+//! the convolution is a product over channels at each point: 36 multiplications in the place of 144 or 100. The gradient
 //! of the filters is the transpose of that (products over tiles), that of the input a convolution again.
 //! Filters are transformed piece by piece where they are used: in the nearest caches that costs less than to
-//! keep all of them, which are four times as large as the weights.
+//! keep all of them, which are up to four times as large as the weights.
 //!
 //! This way is taken where channels and filters come in 32s and there are at least eight tiles, half full or
 //! more. Shapes alone decide, since its bytes are not those of the direct way; they are the same on every
 //! processor.
 //!
-//! Its largest error, relative to the largest value, is 1.6e-6, that of the direct way 0.3e-6.
+//! Its error, relative to the largest value, stays below 5e-6; that of the direct way is 0.3e-6.
 
 mod tiles;
 mod transform;
 
 use super::gemm::{Left, Rows, Target, product_panel};
-use super::patches::{Geometry, Window};
+use super::patches::Geometry;
 use std::ops::Range;
 use tiles::{Field, Points};
-use transform::{POINTS, TAPS};
+use transform::POINTS;
 
 /// Channels that one pass of the kernel takes. Part of the result's definition.
 const DEPTH: usize = 64;
@@ -34,25 +34,56 @@ const FEWEST: usize = 8;
 
 /// Whether this way is the faster one: a matter of shapes alone.
 pub(super) fn pays(g: &Geometry) -> bool {
-    let tiles = Field::output(g).tiles;
-    g.window == Window { side: TAPS, stride: 1, ..g.window }
+    let has_tiles = match g.window.side {
+        3 => fills_tiles::<4>(g),
+        // By one image: DP-SGD computes these in batches, and a record's gradient must not depend on who else is drawn.
+        5 => fills_tiles::<2>(&Geometry { batch: 1, ..*g }),
+        _ => false,
+    };
+    has_tiles
+        && g.window.stride == 1
         && g.channels.is_multiple_of(CHANNELS)
         && g.filters.is_multiple_of(CHANNELS)
-        && g.batch * tiles >= FEWEST
-        && g.places() >= 8 * tiles
 }
 
-/// Images that are worked on at once.
-fn group(g: &Geometry) -> usize {
-    let rounds = g.batch.div_ceil(TILES.div_ceil(Field::output(g).tiles)).max(1);
+/// Tells whether there are enough tiles, half full or more.
+fn fills_tiles<const RESULTS: usize>(g: &Geometry) -> bool {
+    let tiles = Field::<RESULTS>::output(g).tiles;
+    g.batch * tiles >= FEWEST && 2 * g.places() >= RESULTS * RESULTS * tiles
+}
+
+/// Images that are worked on at once, of so many tiles each.
+fn group(g: &Geometry, tiles: usize) -> usize {
+    let rounds = g.batch.div_ceil(TILES.div_ceil(tiles)).max(1);
     g.batch.div_ceil(rounds).max(1)
 }
 
-/// Writes to `y` the convolution of images with filters `[3, 3, c, f]`; calls `each` with parts of it.
-pub(super) fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl Fn(&mut [f32])) {
-    let input = Field::input(g);
-    let output = Field::output(g);
-    let group = group(g);
+/// Writes to `y` the convolution of images with filters `[side, side, c, f]`; calls `each` with parts of it.
+pub(super) fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: &dyn Fn(&mut [f32])) {
+    match g.window.side {
+        3 => convolve_tiles::<3, 4>(g, x, weight, y, each),
+        _ => convolve_tiles::<5, 2>(g, x, weight, y, each),
+    }
+}
+
+/// Adds to `dw` `[side, side, c, f]` the gradient from some images and the gradient of their results.
+pub(super) fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
+    match g.window.side {
+        3 => add_tiles_gradient::<3, 4>(g, x, dy, dw),
+        _ => add_tiles_gradient::<5, 2>(g, x, dy, dw),
+    }
+}
+
+fn convolve_tiles<const TAPS: usize, const RESULTS: usize>(
+    g: &Geometry,
+    x: &[f32],
+    weight: &[f32],
+    y: &mut [f32],
+    each: &dyn Fn(&mut [f32]),
+) {
+    let input = Field::<RESULTS>::input(g);
+    let output = Field::<RESULTS>::output(g);
+    let group = group(g, output.tiles);
     let mut filters = Points::any(1, DEPTH.min(g.channels));
     for (x, y) in x.chunks(group * input.scalars()).zip(y.chunks_mut(group * output.scalars())) {
         let count = y.len() / output.scalars() * output.tiles;
@@ -61,7 +92,7 @@ pub(super) fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], e
         for first in (0..g.filters).step_by(filters.width) {
             for channel in (0..g.channels).step_by(DEPTH) {
                 let channels = channel..(channel + DEPTH).min(g.channels);
-                filters.set_filters(g, weight, channels.clone(), first);
+                filters.set_filters::<TAPS>(g, weight, channels.clone(), first);
                 multiply(&images, channels, &filters, &mut products, count);
             }
             output.write(&products, y, first);
@@ -74,11 +105,11 @@ pub(super) fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], e
 /// are added to those of the channels before.
 fn multiply(images: &Points, channels: Range<usize>, filters: &Points, to: &mut Points, count: usize) {
     let width = images.width;
+    let panels = channels.start / width..channels.end / width;
+    let segments: Vec<usize> = panels.map(|panel| images.at(panel, 0)).collect();
     for point in 0..POINTS {
-        let panels = channels.start / width..channels.end / width;
-        let segments: Vec<usize> = panels.map(|panel| images.at(panel, point)).collect();
         let left = Left {
-            data: &images.values,
+            data: &images.values[images.at(0, point)..],
             rows: Rows::Every { count, distance: width },
             column: 1,
             run: width,
@@ -92,15 +123,19 @@ fn multiply(images: &Points, channels: Range<usize>, filters: &Points, to: &mut 
     }
 }
 
-/// Adds to `dw` `[3, 3, c, f]` the gradient from some images and the gradient of their results.
-pub(super) fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
-    let input = Field::input(g);
-    let output = Field::output(g);
-    let group = group(g);
+fn add_tiles_gradient<const TAPS: usize, const RESULTS: usize>(
+    g: &Geometry,
+    x: &[f32],
+    dy: &[f32],
+    dw: &mut [f32],
+) {
+    let input = Field::<RESULTS>::input(g);
+    let output = Field::<RESULTS>::output(g);
+    let group = group(g, output.tiles);
     for (x, dy) in x.chunks(group * input.scalars()).zip(dy.chunks(group * output.scalars())) {
         let count = dy.len() / output.scalars() * output.tiles;
         let images = input.read(x, transform::image);
-        let slopes = output.read(dy, transform::slopes);
+        let slopes = output.read(dy, transform::slopes::<RESULTS>);
         let width = images.width;
         let mut products = Points::any(1, width);
         for channel in (0..g.channels).step_by(width) {
@@ -117,7 +152,7 @@ pub(super) fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32
                     let target = Target::replace(&mut products.values[at..], width);
                     product_panel(target, left, &slopes.values[slopes.at(first / width, point)..]);
                 }
-                products.add_taps(g, dw, channel, first);
+                products.add_taps::<TAPS>(g, dw, channel, first);
             }
         }
     }

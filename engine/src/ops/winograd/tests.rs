@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::ops::conv::conv;
+use crate::ops::patches::Window;
 use crate::ops::testing::{assert_close, numbers, shapes, tensor};
 use crate::tape::Tape;
 use crate::tensor::Tensor;
@@ -13,8 +14,8 @@ const TOLERANCE: f64 = 5e-6;
 /// batch, height, width, channels, filters, padding
 type Case = [usize; 6];
 
-fn geometry([batch, height, width, channels, filters, padding]: Case) -> Geometry {
-    let window = Window { side: TAPS, stride: 1, padding };
+fn geometry(side: usize, [batch, height, width, channels, filters, padding]: Case) -> Geometry {
+    let window = Window { side, stride: 1, padding };
     let places = |extent| window.places(extent).expect("the window fits");
     let (rows, columns) = (places(height), places(width));
     Geometry { window, batch, height, width, channels, filters, rows, columns }
@@ -22,13 +23,13 @@ fn geometry([batch, height, width, channels, filters, padding]: Case) -> Geometr
 
 /// Calls `f` with the places in image, filters and result of each product of a convolution.
 fn products(g: &Geometry, mut f: impl FnMut([usize; 3])) {
-    let (c, n) = (g.channels, g.filters);
+    let (c, n, side) = (g.channels, g.filters, g.window.side);
     for place in 0..g.batch * g.rows * g.columns {
         let (image, y, x) = (place / g.places(), place / g.columns % g.rows, place % g.columns);
-        for tap in 0..TAPS * TAPS {
+        for tap in 0..side * side {
             let at =
                 |place: usize, extent: usize| place.checked_sub(g.window.padding).filter(|&p| p < extent);
-            let (Some(y), Some(x)) = (at(y + tap / TAPS, g.height), at(x + tap % TAPS, g.width)) else {
+            let (Some(y), Some(x)) = (at(y + tap / side, g.height), at(x + tap % side, g.width)) else {
                 continue;
             };
             let pixel = (image * g.height + y) * g.width + x;
@@ -51,14 +52,14 @@ fn plain(g: &Geometry, x: &[f32], weight: &[f32], dy: &[f32]) -> [Vec<f64>; 3] {
     [y, dx, dw]
 }
 
-fn check(case: Case) {
-    let g = geometry(case);
+fn check(side: usize, case: Case) {
+    let g = geometry(side, case);
     let [b, h, w, c, f, _] = case;
-    let (x, weight) = (numbers(b * h * w * c, 1), numbers(9 * c * f, 2));
+    let (x, weight) = (numbers(b * h * w * c, 1), numbers(side * side * c * f, 2));
     let dy = numbers(b * g.places() * f, 3);
     let [want, _, slope] = plain(&g, &x, &weight, &dy);
     let mut y = vec![f32::NAN; dy.len()];
-    convolve(&g, &x, &weight, &mut y, |part| part.iter_mut().for_each(|v| *v += 1.0));
+    convolve(&g, &x, &weight, &mut y, &|part| part.iter_mut().for_each(|v| *v += 1.0));
     let want: Vec<f64> = want.iter().map(|v| v + 1.0).collect();
     assert_close(&y, &want, TOLERANCE);
     // Gradients are added to what is there.
@@ -81,28 +82,37 @@ fn odd_shapes_match_plain_loops() {
         [2, 6, 6, 160, 32, 1],
         [5, 32, 33, 32, 32, 1],
     ] {
-        check(case);
+        check(3, case);
+        let [b, h, w, c, f, padding] = case;
+        check(5, [b, h, w, c, f, padding + 1]);
     }
     let sizes = (1..=3_usize, 1..=9_usize, 1..=9_usize, 1..=2_usize, 1..=2_usize, 0..=3_usize);
     let fitting = sizes.prop_filter("the window fits", |(_, h, w, .., padding)| h.min(w) + 2 * padding >= 3);
-    shapes(12, &fitting, |(b, h, w, c, f, padding)| check([b, h, w, 32 * c, 32 * f, padding]));
+    shapes(12, &fitting, |(b, h, w, c, f, padding)| {
+        check(3, [b, h, w, 32 * c, 32 * f, padding]);
+        check(5, [b, h + 2, w + 2, 32 * c, 32 * f, padding]);
+    });
 }
 
 /// The whole operation with bias and rectifier, its gradients, and that it goes this way.
 #[test]
 fn the_operation_and_its_gradients_match_plain_loops() {
-    for (case, relu) in
-        [([2, 8, 7, 32, 64, 1], true), ([3, 9, 9, 64, 32, 0], false), ([2, 5, 6, 32, 32, 2], true)]
-    {
-        let (g, [b, h, w, c, f, padding]) = (geometry(case), case);
+    for (side, case, relu) in [
+        (3, [2, 8, 7, 32, 64, 1], true),
+        (3, [3, 9, 9, 64, 32, 0], false),
+        (3, [2, 5, 6, 32, 32, 2], true),
+        (5, [2, 7, 6, 32, 64, 2], true),
+        (5, [3, 9, 8, 64, 32, 0], false),
+    ] {
+        let (g, [b, h, w, c, f, padding]) = (geometry(side, case), case);
         assert!(pays(&g), "{g:?}");
         let inputs = [
             tensor(&numbers(b * h * w * c, 1), &[b, h, w, c]).unwrap(),
-            tensor(&numbers(9 * c * f, 2), &[3, 3, c, f]).unwrap(),
+            tensor(&numbers(side * side * c * f, 2), &[side, side, c, f]).unwrap(),
             tensor(&numbers(f, 9), &[f]).unwrap(),
         ];
         let [x, weight, bias] = inputs.each_ref();
-        let window = Window { side: 3, stride: 1, padding };
+        let window = Window { side, stride: 1, padding };
         let (y, tape) = Tape::record(|| conv(x, weight, Some(bias), window, relu).unwrap());
         let dy = numbers(y.len(), 3);
         let grads = tape.gradients(&y, Tensor::new(dy.clone(), y.shape())).unwrap();
@@ -129,9 +139,9 @@ fn images_do_not_touch_each_other() {
     let [b, h, w, c, f, padding] = [7, 13, 10, 32, 32, 1];
     let (x, weight) = (numbers(b * h * w * c, 1), numbers(9 * c * f, 2));
     let run = |x: &[f32]| {
-        let g = geometry([x.len() / (h * w * c), h, w, c, f, padding]);
+        let g = geometry(3, [x.len() / (h * w * c), h, w, c, f, padding]);
         let mut y = vec![0.0; g.batch * g.places() * f];
-        convolve(&g, x, &weight, &mut y, |_| {});
+        convolve(&g, x, &weight, &mut y, &|_| {});
         y
     };
     let apart: Vec<f32> = x.chunks(h * w * c).flat_map(&run).collect();
@@ -141,16 +151,16 @@ fn images_do_not_touch_each_other() {
 #[test]
 fn small_or_other_convolutions_keep_the_direct_path() {
     let good: Case = [25, 8, 8, 64, 64, 1];
-    assert!(pays(&geometry(good)));
+    assert!(pays(&geometry(3, good)));
     for (case, why) in [
         ([25, 8, 8, 3, 64, 1], "few channels"),
         ([25, 8, 8, 64, 48, 1], "filters that fill no panel"),
         ([25, 2, 2, 512, 512, 1], "tiles that are mostly outside"),
         ([1, 4, 4, 512, 512, 1], "one tile for all those filters"),
     ] {
-        assert!(!pays(&geometry(case)), "{why}");
+        assert!(!pays(&geometry(3, case)), "{why}");
     }
-    for window in [Window { side: 3, stride: 2, padding: 1 }, Window { side: 5, stride: 1, padding: 1 }] {
-        assert!(!pays(&Geometry { window, ..geometry(good) }), "{window:?}");
+    for window in [Window { side: 3, stride: 2, padding: 1 }, Window { side: 7, stride: 1, padding: 1 }] {
+        assert!(!pays(&Geometry { window, ..geometry(3, good) }), "{window:?}");
     }
 }

@@ -3,11 +3,11 @@
 //! At the points everything lies as the matrix kernel reads it: in panels of some channels, for each point
 //! a matrix with a row for each tile of an image or for each channel of a filter.
 
-use super::transform::{self, LANES, Lanes, POINTS, RESULTS, SIDE, TAPS, both, lanes};
+use super::transform::{self, LANES, Lanes, POINTS, SIDE, both, lanes};
 use crate::buffer::Buffer;
 use crate::ops::gemm::panel_width;
-use crate::ops::math;
 use crate::ops::patches::Geometry;
+use simd::vectorised;
 use std::ops::Range;
 
 /// A row or column outside the image: no slice reaches it, whatever is added.
@@ -42,8 +42,14 @@ impl Points {
         std::array::from_fn(|point| point * self.stride)
     }
 
-    /// Filters `[3, 3, c, f]`: rows are some channels, columns the filters from `first` on.
-    pub(super) fn set_filters(&mut self, g: &Geometry, weight: &[f32], channels: Range<usize>, first: usize) {
+    /// Filters `[TAPS, TAPS, c, f]`: rows are some channels, columns the filters from `first` on.
+    pub(super) fn set_filters<const TAPS: usize>(
+        &mut self,
+        g: &Geometry,
+        weight: &[f32],
+        channels: Range<usize>,
+        first: usize,
+    ) {
         let width = self.width;
         let steps = self.steps();
         // Copied to one place first: rows of filters lie pages apart, too far to be fetched in time one by
@@ -56,8 +62,8 @@ impl Points {
                 to.copy_from_slice(&row[first..first + width]);
             }
         }
-        let taps: [usize; TAPS * TAPS] = std::array::from_fn(|tap| tap * part);
-        math::vectorised(
+        let taps = offsets_of_taps::<TAPS>(part);
+        vectorised(
             #[inline(always)]
             || {
                 for at in (0..part).step_by(LANES) {
@@ -65,8 +71,8 @@ impl Points {
                     let to = &mut self.values[at..];
                     both(
                         #[inline(always)]
-                        |i, j| lanes(&from[taps[i * TAPS + j]..]),
-                        transform::filter,
+                        |i, j| lanes(&from[taps[i][j]..]),
+                        transform::filter::<TAPS>,
                         #[inline(always)]
                         |i, j, y| put(&mut to[steps[i * SIDE + j]..], y),
                     );
@@ -75,15 +81,21 @@ impl Points {
         );
     }
 
-    /// Adds to `dw` `[3, 3, c, f]` what comes of products with a row for each channel from `channel` on and a
+    /// Adds to `dw` `[TAPS, TAPS, c, f]` what comes of products with a row for each channel from `channel` on and a
     /// column for each filter from `first` on.
-    pub(super) fn add_taps(&self, g: &Geometry, dw: &mut [f32], channel: usize, first: usize) {
+    pub(super) fn add_taps<const TAPS: usize>(
+        &self,
+        g: &Geometry,
+        dw: &mut [f32],
+        channel: usize,
+        first: usize,
+    ) {
         let width = self.width;
         let steps = self.steps();
         let part = width * width;
         let mut near = Buffer::any(TAPS * TAPS * part);
-        let taps: [usize; TAPS * TAPS] = std::array::from_fn(|tap| tap * part);
-        math::vectorised(
+        let taps = offsets_of_taps::<TAPS>(part);
+        vectorised(
             #[inline(always)]
             || {
                 for at in (0..part).step_by(LANES) {
@@ -92,9 +104,9 @@ impl Points {
                     both(
                         #[inline(always)]
                         |i, j| lanes(&from[steps[i * SIDE + j]..]),
-                        transform::taps,
+                        transform::taps::<TAPS>,
                         #[inline(always)]
-                        |i, j, y| put(&mut to[taps[i * TAPS + j]..], y),
+                        |i, j, y| put(&mut to[taps[i][j]..], y),
                     );
                 }
                 for (tap, near) in near.chunks_exact(part).enumerate() {
@@ -110,6 +122,11 @@ impl Points {
     }
 }
 
+/// Offsets of the taps, by row and column, where each has `part` scalars.
+fn offsets_of_taps<const TAPS: usize>(part: usize) -> [[usize; TAPS]; TAPS] {
+    std::array::from_fn(|i| std::array::from_fn(|j| (i * TAPS + j) * part))
+}
+
 #[inline(always)]
 fn put(to: &mut [f32], y: Lanes) {
     for (to, y) in to[..LANES].iter_mut().zip(y) {
@@ -117,9 +134,9 @@ fn put(to: &mut [f32], y: Lanes) {
     }
 }
 
-/// Images whose tiles are read or written.
+/// Images whose tiles, of `RESULTS` squared results each, are read or written.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Field {
+pub(super) struct Field<const RESULTS: usize> {
     height: usize,
     width: usize,
     channels: usize,
@@ -130,7 +147,7 @@ pub(super) struct Field {
     pub(super) tiles: usize,
 }
 
-impl Field {
+impl<const RESULTS: usize> Field<RESULTS> {
     /// Images that a convolution reads.
     pub(super) fn input(g: &Geometry) -> Self {
         let Geometry { height, width, channels, .. } = *g;
@@ -174,7 +191,7 @@ impl Field {
         let mut points = Points::any(self.channels / panel_width(), count);
         let width = points.width;
         let steps = points.steps();
-        math::vectorised(
+        vectorised(
             #[inline(always)]
             || {
                 for tile in 0..count {
@@ -205,7 +222,7 @@ impl Field {
         let count = images.len() / self.scalars() * self.tiles;
         let width = products.width;
         let steps = products.steps();
-        math::vectorised(
+        vectorised(
             #[inline(always)]
             || {
                 for tile in 0..count {
@@ -216,7 +233,7 @@ impl Field {
                         both(
                             #[inline(always)]
                             |i, j| lanes(&from[steps[i * SIDE + j]..]),
-                            transform::results,
+                            transform::results::<RESULTS>,
                             #[inline(always)]
                             |i, j, y| {
                                 let at = rows[i] + columns[j] + first + l;

@@ -1,6 +1,6 @@
-//! The transforms of F(4×4, 3×3): small matrices applied to both sides of a square.
+//! The transforms of F(4×4, 3×3) and F(2×2, 5×5): small matrices applied to both sides of a square.
 //!
-//! Four results of three taps are the coefficients of a product of polynomials, found from its values at
+//! Results and taps are the coefficients of two polynomials whose product has six, found from its values at
 //! 0, ±√½, ±√2 and ∞. With these points the largest error is a third of that of the usual 0, ±1, ±2, ∞.
 //! Sixteen channels are transformed at a time; nothing is fused, so that bytes do not depend on the
 //! processor.
@@ -9,23 +9,19 @@ use std::f32::consts::{FRAC_1_SQRT_2, SQRT_2};
 
 /// Channels that are transformed at once.
 pub(super) const LANES: usize = 16;
-/// Side of a tile of results.
-pub(super) const RESULTS: usize = 4;
-/// Side of a filter.
-pub(super) const TAPS: usize = 3;
-/// Side of a tile of the image, and of the square of points.
-pub(super) const SIDE: usize = RESULTS + TAPS - 1;
-/// Products that take the place of `RESULTS² · TAPS²`.
+/// Side of a tile of the image, and of the square of points: results and taps together, less one.
+pub(super) const SIDE: usize = 6;
+/// Products that take the place of those of all results with all taps.
 pub(super) const POINTS: usize = SIDE * SIDE;
 
 /// The values of some channels at one place.
 pub(super) type Lanes = [f32; LANES];
 
-/// The points a and b, with a² = ½ and b² = 2, and their cubes.
+/// The points a and b, with a² = ½ and b² = 2.
 const A: f32 = FRAC_1_SQRT_2;
 const B: f32 = SQRT_2;
-const A3: f32 = 0.5 * A;
-const B3: f32 = 2.0 * B;
+/// Powers of a and of b, from 0 on.
+const POWERS: [(f32, f32); SIDE - 1] = [(1.0, 1.0), (A, B), (0.5, 2.0), (0.5 * A, 2.0 * B), (0.25, 4.0)];
 /// 1 / (2a²(a² − b²)) and 1 / (2b²(b² − a²)): interpolation divides by them, and the filters take that on.
 const OF_A: f32 = -2.0 / 3.0;
 const OF_B: f32 = 1.0 / 6.0;
@@ -41,49 +37,50 @@ pub(super) fn image([d0, d1, d2, d3, d4, d5]: [f32; SIDE]) -> [f32; SIDE] {
     [ends[0], even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, ends[1]]
 }
 
-/// G, for a row of a filter.
+/// A, for a row of the gradient of the results: the values of a polynomial at the points.
 #[inline(always)]
-pub(super) fn filter([g0, g1, g2]: [f32; TAPS]) -> [f32; SIDE] {
-    let even_a = OF_A * (g0 + 0.5 * g2);
-    let odd_a = OF_A * A * g1;
-    let even_b = OF_B * (g0 + 2.0 * g2);
-    let odd_b = OF_B * B * g1;
-    [g0, even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, g2]
+pub(super) fn slopes<const N: usize>(coefficients: [f32; N]) -> [f32; SIDE] {
+    // Even and odd terms.
+    let mut at_a = [coefficients[0], A * coefficients[1]];
+    let mut at_b = [coefficients[0], B * coefficients[1]];
+    for i in 2..N {
+        at_a[i % 2] += POWERS[i].0 * coefficients[i];
+        at_b[i % 2] += POWERS[i].1 * coefficients[i];
+    }
+    let [even_a, odd_a] = at_a;
+    let [even_b, odd_b] = at_b;
+    [coefficients[0], even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, coefficients[N - 1]]
 }
 
 /// Aᵀ, from products to a row of results.
 #[inline(always)]
-pub(super) fn results([m0, m1, m2, m3, m4, m5]: [f32; SIDE]) -> [f32; RESULTS] {
-    let even_a = m1 + m2;
-    let odd_a = m1 - m2;
-    let even_b = m3 + m4;
-    let odd_b = m3 - m4;
-    [
-        m0 + (even_a + even_b),
-        A * odd_a + B * odd_b,
-        0.5 * even_a + 2.0 * even_b,
-        m5 + (A3 * odd_a + B3 * odd_b),
-    ]
+pub(super) fn results<const N: usize>([m0, m1, m2, m3, m4, m5]: [f32; SIDE]) -> [f32; N] {
+    let at_a = [m1 + m2, m1 - m2];
+    let at_b = [m3 + m4, m3 - m4];
+    let mut row = [0.0; N];
+    for i in 0..N {
+        row[i] = POWERS[i].0 * at_a[i % 2] + POWERS[i].1 * at_b[i % 2];
+    }
+    row[0] += m0;
+    row[N - 1] += m5;
+    row
 }
 
-/// A, for a row of the gradient of the results.
+/// G, for a row of a filter.
 #[inline(always)]
-pub(super) fn slopes([y0, y1, y2, y3]: [f32; RESULTS]) -> [f32; SIDE] {
-    let even_a = y0 + 0.5 * y2;
-    let odd_a = A * y1 + A3 * y3;
-    let even_b = y0 + 2.0 * y2;
-    let odd_b = B * y1 + B3 * y3;
-    [y0, even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, y3]
+pub(super) fn filter<const N: usize>(taps: [f32; N]) -> [f32; SIDE] {
+    divided(slopes(taps))
 }
 
 /// Gᵀ, from products to a row of the gradient of a filter.
 #[inline(always)]
-pub(super) fn taps([d0, d1, d2, d3, d4, d5]: [f32; SIDE]) -> [f32; TAPS] {
-    let even_a = OF_A * (d1 + d2);
-    let odd_a = OF_A * (d1 - d2);
-    let even_b = OF_B * (d3 + d4);
-    let odd_b = OF_B * (d3 - d4);
-    [d0 + (even_a + even_b), A * odd_a + B * odd_b, d5 + (0.5 * even_a + 2.0 * even_b)]
+pub(super) fn taps<const N: usize>(products: [f32; SIDE]) -> [f32; N] {
+    results(divided(products))
+}
+
+#[inline(always)]
+fn divided([v0, v1, v2, v3, v4, v5]: [f32; SIDE]) -> [f32; SIDE] {
+    [v0, OF_A * v1, OF_A * v2, OF_B * v3, OF_B * v4, v5]
 }
 
 /// The channels that come first in `from`.
@@ -156,23 +153,28 @@ mod tests {
         assert!((got - want).abs() < 2e-6, "got {got}, expected {want}");
     }
 
-    #[test]
-    fn a_row_is_convolved() {
+    fn convolve_rows<const TAPS: usize, const RESULTS: usize>() {
         for seed in 0..20 {
-            let (d, g) = (row(seed), row(seed + 100));
+            let (d, g) = (row(seed), row::<TAPS>(seed + 100));
             let (image, filter) = (image(d), filter(g));
-            let y = results(std::array::from_fn(|i| image[i] * filter[i]));
+            let y: [f32; RESULTS] = results(std::array::from_fn(|i| image[i] * filter[i]));
             for (i, y) in y.into_iter().enumerate() {
-                close(y, dot([d[i], d[i + 1], d[i + 2]], g));
+                close(y, dot(std::array::from_fn(|tap| d[i + tap]), g));
             }
         }
+    }
+
+    #[test]
+    fn a_row_is_convolved() {
+        convolve_rows::<3, 4>();
+        convolve_rows::<5, 2>();
     }
 
     /// ⟨Aᵀm, y⟩ = ⟨m, Ay⟩ and ⟨Gg, d⟩ = ⟨g, Gᵀd⟩.
     #[test]
     fn the_way_back_is_the_transpose() {
         for seed in 0..20 {
-            let (m, y, g) = (row(seed), row(seed + 100), row(seed + 200));
+            let (m, y, g) = (row(seed), row::<4>(seed + 100), row::<5>(seed + 200));
             close(dot(results(m), y), dot(m, slopes(y)));
             close(dot(filter(g), m), dot(g, taps(m)));
         }

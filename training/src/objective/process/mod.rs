@@ -460,6 +460,10 @@ impl Objective for Process {
         Ok(metrics::metrics(&self.name, &field(&answer, "metrics")?))
     }
 
+    fn threads(&self) -> Option<usize> {
+        (self.threads > 0).then_some(self.threads)
+    }
+
     fn can_walk(&mut self) -> bool {
         // Frozen parts are told by their places, which are the run's.
         self.abilities.run && self.model().is_ok_and(|model| model.batches && model.arrangement.is_plain())

@@ -1,10 +1,13 @@
-//! Loops compiled for the vectors that the machine turns out to have.
+//! Loops compiled for the widest vectors that the processor turns out to have.
+//!
+//! A program for every x86-64 has registers of 128 bits only. Rust never fuses or reorders operations of floats, so
+//! wider registers change when a result is ready, never its bytes.
 
-/// Runs `f`, compiled for the widest vectors of this machine. Only what is inlined into `f` gains; integers
-/// and single operations of floats are the same on every machine.
+/// Runs `f`, compiled for AVX-512 or AVX2 where there is one. Only what is inlined into `f` gains: mark it and what it
+/// calls `#[inline(always)]`.
 #[inline]
 #[allow(unsafe_code, reason = "a safe function, compiled for a machine that is checked for here")]
-pub(crate) fn widest<R>(f: impl FnOnce() -> R) -> R {
+pub fn vectorised<R>(f: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
     {
         if is_x86_feature_detected!("avx512f")

@@ -1,0 +1,264 @@
+//! The passes of one local step over weights, gradient and the update's state.
+//!
+//! A large model is bound by memory, so each vector passes by once: what an update does in several loops it does block
+//! by block, in the nearest cache. Only a clip needs a pass of its own before, for the norm.
+
+#![allow(
+    clippy::inline_always,
+    reason = "code gains wide vectors only where it is inlined into `vectorised`"
+)]
+
+use super::{
+    LocalPlan, StepSize, Update,
+    parts::{StepSlices, Threads},
+};
+use crate::{axpy, scalar::Scalar, scale};
+use libm::pow;
+use simd::vectorised;
+
+/// Scalars of each vector that go through the loops of an update together.
+const BLOCK: usize = 1_024;
+
+/// Everything that a step only reads.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pass<'a, S> {
+    pub(super) start: &'a [S],
+    pub(super) plan: &'a LocalPlan<S>,
+    /// The update to apply, whichever the plan names. For [`Update::Own`] the gradient is prepared and nothing moves.
+    pub(super) update: &'a Update<S>,
+    pub(super) size: &'a StepSize<S>,
+    /// Steps before this one.
+    pub(super) steps: u32,
+}
+
+/// Shares of their sizes that Adam's moments have reached, which began at 0.
+#[derive(Debug, Clone, Copy, Default)]
+struct BiasCorrection {
+    first: f64,
+    second: f64,
+}
+
+impl<S: Scalar> Pass<'_, S> {
+    /// Moves the weights; the gradient is scratch.
+    ///
+    /// # Panics
+    /// If the vectors differ in length.
+    #[inline(never)]
+    pub(super) fn run(&self, mut whole: StepSlices<'_, S>, threads: &dyn Threads) {
+        let length = whole.w.len();
+        assert!(whole.grad.len() == length && self.start.len() == length, "step: lengths differ");
+        assert!(
+            self.shift().is_empty() || self.shift().len() == length,
+            "step: the shift has another length"
+        );
+        let factor = self.size.clip.map(|clip| {
+            let squares = whole.reborrow().sum(threads, &|mut part| {
+                self.prepare(&mut part);
+                squares(part.grad)
+            });
+            S::of((clip.wide() / (squares.sqrt() + 1e-6)).min(1.0))
+        });
+        let bias = self.bias_correction();
+        whole.sum(threads, &|mut part| {
+            while !part.w.is_empty() {
+                let mut block = part.take(BLOCK);
+                if factor.is_none() {
+                    self.prepare(&mut block);
+                }
+                vectorised(
+                    #[inline(always)]
+                    || self.apply(block, factor.unwrap_or(S::ONE), bias),
+                );
+            }
+            0.0
+        });
+    }
+
+    fn shift(&self) -> &[S] {
+        self.plan.shift.as_ref().map_or(&[], |shift| shift.as_slice())
+    }
+
+    /// Whether shift and prox term are split around the clip.
+    fn is_compat(&self) -> bool {
+        self.size.compat
+            && !matches!(self.update, Update::Adam { .. } | Update::Amsgrad { .. } | Update::Own(_))
+    }
+
+    /// Turns the gradient into what is clipped.
+    fn prepare(&self, part: &mut StepSlices<'_, S>) {
+        if self.plan.grad_scale != S::ONE {
+            scale(part.grad, self.plan.grad_scale);
+        }
+        if self.is_compat() {
+            self.add_shift(part);
+            if self.plan.prox != S::ZERO {
+                let start = part.of(self.start);
+                axpy(part.grad, -self.plan.prox, start);
+            }
+        }
+    }
+
+    fn add_shift(&self, part: &mut StepSlices<'_, S>) {
+        let shift = part.of(self.shift());
+        if !shift.is_empty() {
+            axpy(part.grad, S::ONE, shift);
+        }
+    }
+
+    /// Leaves the prepared gradient clipped and shifted.
+    fn correct(&self, block: &mut StepSlices<'_, S>, factor: S) {
+        if factor != S::ONE {
+            scale(block.grad, factor);
+        }
+        self.add_shift(block);
+    }
+
+    fn bias_correction(&self) -> BiasCorrection {
+        let Update::Adam { beta1, beta2, .. } = *self.update else { return BiasCorrection::default() };
+        let share = |beta: S| 1.0 - pow(beta.wide(), f64::from(self.steps) + 1.0);
+        BiasCorrection { first: share(beta1), second: share(beta2) }
+    }
+
+    #[inline(always)]
+    fn apply(&self, mut block: StepSlices<'_, S>, factor: S, bias: BiasCorrection) {
+        match *self.update {
+            Update::Sgd => self.descend(&mut block, factor),
+            Update::Sparse { threshold } => {
+                self.descend(&mut block, factor);
+                shrink(block.w, self.size.lr * threshold);
+            }
+            Update::HeavyBall { momentum } | Update::Nesterov { momentum } => {
+                self.momentum_step(block, factor, momentum);
+            }
+            Update::Adam { .. } => {
+                self.correct(&mut block, factor);
+                self.adam(block, bias);
+            }
+            Update::Amsgrad { .. } => {
+                self.correct(&mut block, factor);
+                self.amsgrad(block);
+            }
+            Update::Own(_) => {
+                self.correct(&mut block, factor);
+                let start = block.of(self.start);
+                for ((g, w), start) in block.grad.iter_mut().zip(&*block.w).zip(start) {
+                    *g += self.plan.prox * (*w - *start) + self.size.weight_decay * *w;
+                }
+            }
+        }
+    }
+
+    /// Plain SGD. Vectors whose term is zero are not read.
+    #[inline(always)]
+    fn descend(&self, block: &mut StepSlices<'_, S>, factor: S) {
+        let StepSize { lr, weight_decay, .. } = *self.size;
+        let prox = self.plan.prox;
+        let shift = block.of(self.shift());
+        let start = block.of(self.start);
+        let each = block.w.iter_mut().zip(&*block.grad);
+        if self.is_compat() {
+            return each.for_each(|(w, g)| *w -= lr * (factor * *g + (weight_decay + prox) * *w));
+        }
+        let is_shifted = !shift.is_empty();
+        let is_pulled = prox != S::ZERO;
+        match (is_shifted, is_pulled) {
+            (false, false) => each.for_each(|(w, g)| *w -= lr * (*g * factor + weight_decay * *w)),
+            (true, false) => {
+                each.zip(shift).for_each(|((w, g), v)| *w -= lr * (*g * factor + *v + weight_decay * *w));
+            }
+            (false, true) => each.zip(start).for_each(|((w, g), s)| {
+                *w -= lr * (*g * factor + prox * (*w - *s) + weight_decay * *w);
+            }),
+            (true, true) => each.zip(shift).zip(start).for_each(|(((w, g), v), s)| {
+                *w -= lr * (*g * factor + *v + prox * (*w - *s) + weight_decay * *w);
+            }),
+        }
+    }
+
+    /// A heavy ball, or Nesterov's. Keeps `−η b`: for a heavy ball `w − w⁻`.
+    #[inline(always)]
+    fn momentum_step(&self, mut block: StepSlices<'_, S>, factor: S, momentum: S) {
+        let mut before = [S::ZERO; BLOCK];
+        before[..block.w.len()].copy_from_slice(block.w);
+        self.descend(&mut block, factor);
+        let looks_ahead = matches!(self.update, Update::Nesterov { .. });
+        let StepSlices { w, kept: [velocity, ..], .. } = block;
+        for ((w, before), v) in w.iter_mut().zip(&before).zip(velocity) {
+            *v = (*w - *before) + momentum * *v;
+            *w = if looks_ahead { *w + momentum * *v } else { *before + *v };
+        }
+    }
+
+    /// Keeps the first and the second moment.
+    #[inline(always)]
+    fn adam(&self, block: StepSlices<'_, S>, bias: BiasCorrection) {
+        let Update::Adam { beta1, beta2, epsilon, decoupled } = *self.update else { return };
+        let StepSize { lr, weight_decay, .. } = *self.size;
+        let prox = self.plan.prox;
+        let reach = S::of(lr.wide() / bias.first);
+        let root = S::of(bias.second.sqrt());
+        let (inside, outside) =
+            if decoupled { (S::ZERO, S::ONE - lr * weight_decay) } else { (weight_decay, S::ONE) };
+        // Without a prox term any finite vector that is in the cache will do.
+        let start = if prox == S::ZERO { &*block.grad } else { block.of(self.start) };
+        let [first, second, _] = block.kept;
+        let each = block.w.iter_mut().zip(&*block.grad).zip(start);
+        for (((w, g), start), (m, v)) in each.zip(first.iter_mut().zip(second)) {
+            let g = *g + prox * (*w - *start) + inside * *w;
+            *m = beta1 * *m + (S::ONE - beta1) * g;
+            *v = beta2 * *v + (S::ONE - beta2) * g * g;
+            *w = outside * *w - reach * *m / (v.sqrt() / root + epsilon);
+        }
+    }
+
+    /// Keeps both moments, and the largest second one so far.
+    #[inline(always)]
+    fn amsgrad(&self, block: StepSlices<'_, S>) {
+        let Update::Amsgrad { beta1, beta2, mix, ref global, .. } = *self.update else { return };
+        let StepSize { lr, weight_decay, .. } = *self.size;
+        let prox = self.plan.prox;
+        let read = block.grad.iter().zip(block.of(self.start)).zip(block.of(global));
+        let [first, second, largest] = block.kept;
+        let moments = first.iter_mut().zip(second).zip(largest);
+        for ((w, ((g, start), global)), ((m, v), largest)) in block.w.iter_mut().zip(read).zip(moments) {
+            let g = *g + prox * (*w - *start);
+            *m = beta1 * *m + (S::ONE - beta1) * g;
+            *v = beta2 * *v + (S::ONE - beta2) * g * g;
+            *largest = if *v > *largest { *v } else { *largest };
+            let adaptive = mix * *m / largest.sqrt();
+            *w -= lr * (adaptive + (S::ONE - mix) * *global + weight_decay * *w);
+        }
+    }
+}
+
+/// `w ← sign(w) max(|w| − by, 0)`.
+#[inline(always)]
+fn shrink<S: Scalar>(w: &mut [S], by: S) {
+    for w in w {
+        *w = if *w > by {
+            *w - by
+        } else if *w < -by {
+            *w + by
+        } else {
+            S::ZERO
+        };
+    }
+}
+
+/// Sum of squares, in eight lanes of `f64`.
+#[inline(never)]
+pub(super) fn squares<S: Scalar>(x: &[S]) -> f64 {
+    let (chunks, rest) = x.as_chunks::<8>();
+    let mut lanes = [0.0_f64; 8];
+    vectorised(
+        #[inline(always)]
+        || {
+            for chunk in chunks {
+                for (lane, v) in lanes.iter_mut().zip(chunk) {
+                    *lane += v.wide() * v.wide();
+                }
+            }
+        },
+    );
+    lanes.iter().sum::<f64>() + rest.iter().map(|v| v.wide() * v.wide()).sum::<f64>()
+}

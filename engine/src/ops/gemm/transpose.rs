@@ -1,0 +1,123 @@
+//! Transposes a few runs of scalars, square by square in registers.
+
+#![allow(unsafe_code, reason = "a transposition in registers; `transpose` checks every bound")]
+
+use super::Matrix;
+use super::tile::Kernel;
+
+/// Writes the transpose of `count` runs of a register's scalars, `stride` apart, as rows of a register each,
+/// `width` apart, from the top down. Lanes beyond `count` repeat the last run.
+///
+/// Safety: the runs can be read, the rows be written, and the processor has the instructions.
+pub(super) type Square = unsafe fn(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize);
+
+/// Writes `depth` elements of each of the first `count` rows of `from`, at most a register's, as columns of `to`, whose
+/// rows are `width` apart. Up to a register's scalars of each row are overwritten.
+///
+/// # Panics
+/// If a slice is too short.
+pub(super) fn transpose(
+    kernel: Kernel,
+    from: Matrix<'_>,
+    count: usize,
+    depth: usize,
+    to: &mut [f32],
+    width: usize,
+) {
+    let mut done = 0;
+    if let Some(square) = kernel.square.filter(|_| from.column == 1) {
+        let lanes = kernel.lanes;
+        assert!((1..=lanes).contains(&count), "more runs than lanes");
+        while done + lanes <= depth {
+            let runs = &from.data[done..][..(count - 1) * from.row + lanes];
+            let rows = &mut to[done * width..][..(lanes - 1) * width + lanes];
+            // SAFETY: both slices have the extent of a square, and the kernel suits this processor.
+            unsafe { square(runs.as_ptr(), from.row, count, rows.as_mut_ptr(), width) }
+            done += lanes;
+        }
+    }
+    for p in done..depth {
+        for (j, to) in to[p * width..][..count].iter_mut().enumerate() {
+            *to = from.data[j * from.row + p * from.column];
+        }
+    }
+}
+
+/// `$value` for each index `$i`: array literals, which stay in registers.
+#[cfg(target_arch = "x86_64")]
+macro_rules! each {
+    ($i:ident, $value:expr, $($index:literal)*) => { [$({ const $i: usize = $index; $value }),*] };
+}
+#[cfg(target_arch = "x86_64")]
+macro_rules! eight {
+    ($i:ident, $value:expr) => { each!($i, $value, 0 1 2 3 4 5 6 7) };
+}
+#[cfg(target_arch = "x86_64")]
+macro_rules! sixteen {
+    ($i:ident, $value:expr) => { each!($i, $value, 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15) };
+}
+
+/// A [`Square`] of 8. Loads bring the halves of registers to their places, so that no shuffle crosses them.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+pub(super) unsafe fn avx2(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize) {
+    use std::arch::x86_64::{
+        _mm256_loadu2_m128, _mm256_shuffle_ps, _mm256_storeu_ps, _mm256_unpackhi_ps, _mm256_unpacklo_ps,
+    };
+    let run = |i: usize| from.wrapping_add(i.min(count - 1).wrapping_mul(stride));
+    // SAFETY: the caller's contract.
+    let r = eight!(I, unsafe { _mm256_loadu2_m128(run(I | 4).add(I & 4), run(I & 3).add(I & 4)) });
+    let t = eight!(I, {
+        let a = r[I & !1];
+        let b = r[I | 1];
+        if I & 1 == 0 { _mm256_unpacklo_ps(a, b) } else { _mm256_unpackhi_ps(a, b) }
+    });
+    let r = eight!(I, {
+        const FIRST: usize = (I & !3) + (I >> 1 & 1);
+        let a = t[FIRST];
+        let b = t[FIRST + 2];
+        if I & 1 == 0 { _mm256_shuffle_ps::<0x44>(a, b) } else { _mm256_shuffle_ps::<0xee>(a, b) }
+    });
+    for (i, r) in r.into_iter().enumerate() {
+        // SAFETY: the caller's contract.
+        unsafe { _mm256_storeu_ps(to.add(i * width), r) }
+    }
+}
+
+/// A [`Square`] of 16.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx512f")]
+pub(super) unsafe fn avx512(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize) {
+    use std::arch::x86_64::{
+        _mm512_castpd_ps, _mm512_castps_pd, _mm512_loadu_ps, _mm512_shuffle_f32x4, _mm512_storeu_ps,
+        _mm512_unpackhi_pd, _mm512_unpackhi_ps, _mm512_unpacklo_pd, _mm512_unpacklo_ps,
+    };
+    let run = |i: usize| i.min(count - 1).wrapping_mul(stride);
+    // SAFETY: the caller's contract; what a run that does not exist gives is never looked at.
+    let r = sixteen!(I, unsafe { _mm512_loadu_ps(from.wrapping_add(run(I))) });
+    let t = sixteen!(I, {
+        let a = r[I & !1];
+        let b = r[I | 1];
+        if I & 1 == 0 { _mm512_unpacklo_ps(a, b) } else { _mm512_unpackhi_ps(a, b) }
+    });
+    let r = sixteen!(I, {
+        const FIRST: usize = (I & !3) + (I >> 1 & 1);
+        let a = _mm512_castps_pd(t[FIRST]);
+        let b = _mm512_castps_pd(t[FIRST + 2]);
+        _mm512_castpd_ps(if I & 1 == 0 { _mm512_unpacklo_pd(a, b) } else { _mm512_unpackhi_pd(a, b) })
+    });
+    let t = sixteen!(I, {
+        let a = r[I & !4];
+        let b = r[I | 4];
+        if I & 4 == 0 { _mm512_shuffle_f32x4::<0x88>(a, b) } else { _mm512_shuffle_f32x4::<0xdd>(a, b) }
+    });
+    let r = sixteen!(I, {
+        let a = t[I & !8];
+        let b = t[I | 8];
+        if I & 8 == 0 { _mm512_shuffle_f32x4::<0x88>(a, b) } else { _mm512_shuffle_f32x4::<0xdd>(a, b) }
+    });
+    for (i, r) in r.into_iter().enumerate() {
+        // SAFETY: the caller's contract.
+        unsafe { _mm512_storeu_ps(to.add(i * width), r) }
+    }
+}
