@@ -2,9 +2,10 @@
 //!
 //! A vector in frames of HTTP/2's default size needs several times the system calls of one in large frames. But
 //! whatever else goes over a slow line waits behind the frame on its way, and the other side sees no sign of life until
-//! a frame is whole. So frames stay small until a connection has carried much in little time.
+//! a frame is whole. So frames grow only with the speed that a connection has proved: what it took in some time, less
+//! what the buffers on the way may hold.
 
-use crate::limits::FRAME_BYTES;
+use crate::limits::{FRAME_BYTES, WINDOW_BYTES};
 use bytes::Bytes;
 use http_body::Frame;
 use std::{
@@ -18,9 +19,12 @@ use tonic::{Status, body::Body, codegen::Service, transport::Channel};
 
 /// Frames of a line that may be slow: HTTP/2's default.
 const SMALL_BYTES: usize = 16 * 1024;
-/// Bytes that a fast line takes within [`PROOF`]: more than the buffers on the way to any line hold.
-const PROOF_BYTES: usize = 8 * 1024 * 1024;
-const PROOF: Duration = Duration::from_secs(2);
+/// Most that the buffers on the way to a line hold: a window of HTTP/2.
+const BUFFERED_BYTES: usize = WINDOW_BYTES as usize;
+/// Longest time over which bytes add up to a proof. It spans rounds, since a small model alone proves nothing.
+const PERIOD: Duration = Duration::from_secs(20);
+/// Time that a frame takes at the proved speed.
+const FRAME_TIME: Duration = Duration::from_millis(125);
 /// A line that lets a frame wait for so long is slow.
 const SLOW: Duration = Duration::from_millis(500);
 
@@ -33,12 +37,12 @@ struct Speed {
     /// Beginning of the period in which the bytes went.
     since: Instant,
     bytes: usize,
-    is_fast: bool,
+    frame_bytes: usize,
 }
 
 impl Speed {
     fn unknown(now: Instant) -> Self {
-        Self { since: now, bytes: 0, is_fast: false }
+        Self { since: now, bytes: 0, frame_bytes: SMALL_BYTES }
     }
 
     /// Notes that the line took so many bytes at `given` and wanted more `now`.
@@ -47,15 +51,13 @@ impl Speed {
             *self = Self::unknown(now);
             return;
         }
-        if now - self.since > PROOF {
+        if now - self.since > PERIOD {
             (self.since, self.bytes) = (given, 0);
         }
         self.bytes += bytes;
-        self.is_fast |= self.bytes >= PROOF_BYTES;
-    }
-
-    fn frame_bytes(&self) -> usize {
-        if self.is_fast { FRAME_BYTES as usize } else { SMALL_BYTES }
+        let carried = self.bytes.saturating_sub(BUFFERED_BYTES) as f64;
+        let proved = carried * FRAME_TIME.div_duration_f64(now - self.since);
+        self.frame_bytes = (proved as usize).clamp(self.frame_bytes, FRAME_BYTES as usize);
     }
 }
 
@@ -102,7 +104,7 @@ impl http_body::Body for Carried {
             if let Some((bytes, given)) = this.given.take() {
                 speed.note(bytes, given, now);
             }
-            speed.frame_bytes()
+            speed.frame_bytes
         };
         if this.rest.is_empty() {
             match ready!(Pin::new(&mut this.body).poll_frame(cx)).map(|frame| frame.map(Frame::into_data)) {
@@ -177,21 +179,34 @@ mod tests {
     fn frames_grow_once_a_line_has_carried_much_in_little_time() {
         let now = Instant::now();
         let mut speed = Speed::unknown(now);
-        let now = carry(&mut speed, now, PROOF_BYTES - SMALL_BYTES, MOMENT);
-        assert_eq!(speed.frame_bytes(), SMALL_BYTES);
-        let now = carry(&mut speed, now, SMALL_BYTES, MOMENT);
-        assert_eq!(speed.frame_bytes(), FRAME);
+        let now = carry(&mut speed, now, BUFFERED_BYTES, MOMENT);
+        assert_eq!(speed.frame_bytes, SMALL_BYTES);
+        let now = carry(&mut speed, now, BUFFERED_BYTES / 4, MOMENT);
+        assert_eq!(speed.frame_bytes, FRAME);
         speed.note(FRAME, now, now + SLOW);
-        assert_eq!(speed.frame_bytes(), SMALL_BYTES, "the line has become slow");
+        assert_eq!(speed.frame_bytes, SMALL_BYTES, "the line has become slow");
     }
 
     #[test]
     fn full_buffers_before_a_slow_line_are_no_proof() {
-        let now = Instant::now();
+        for each in [20, 100, 400].map(Duration::from_millis) {
+            let now = Instant::now();
+            let mut speed = Speed::unknown(now);
+            let now = carry(&mut speed, now, BUFFERED_BYTES * 2 / 3, Duration::ZERO);
+            carry(&mut speed, now, 4 * BUFFERED_BYTES, each);
+            let takes = each * speed.frame_bytes as u32 / SMALL_BYTES as u32;
+            assert!(takes <= FRAME_TIME.max(each), "{takes:?} on a line with {each:?} a small frame");
+        }
+    }
+
+    #[test]
+    fn small_models_prove_a_line_over_several_rounds() {
+        let mut now = Instant::now();
         let mut speed = Speed::unknown(now);
-        let now = carry(&mut speed, now, PROOF_BYTES * 2 / 3, Duration::ZERO);
-        carry(&mut speed, now, PROOF_BYTES, Duration::from_millis(20));
-        assert_eq!(speed.frame_bytes(), SMALL_BYTES);
+        for _ in 0..4 {
+            now = carry(&mut speed, now, BUFFERED_BYTES / 2, Duration::ZERO) + Duration::from_secs(1);
+        }
+        assert_eq!(speed.frame_bytes, FRAME);
     }
 
     #[test]
@@ -199,15 +214,15 @@ mod tests {
         let mut now = Instant::now();
         let mut speed = Speed::unknown(now);
         for _ in 0..100 {
-            now = carry(&mut speed, now, PROOF_BYTES / 8, Duration::ZERO) + PROOF;
+            now = carry(&mut speed, now, BUFFERED_BYTES / 8, Duration::ZERO) + PERIOD / 4;
         }
-        assert_eq!(speed.frame_bytes(), SMALL_BYTES);
+        assert_eq!(speed.frame_bytes, SMALL_BYTES);
     }
 
     #[test]
     fn a_transfer_that_breaks_off_while_it_waits_tells_of_a_slow_line() {
         let speed = LineSpeed::default();
-        speed.lock().is_fast = true;
+        speed.lock().frame_bytes = FRAME;
         let carried = |waited: Duration| Carried {
             body: Body::empty(),
             speed: speed.clone(),
@@ -215,9 +230,9 @@ mod tests {
             given: Instant::now().checked_sub(waited).map(|given| (FRAME, given)),
         };
         drop(carried(Duration::ZERO));
-        assert_eq!(speed.lock().frame_bytes(), FRAME);
+        assert_eq!(speed.lock().frame_bytes, FRAME);
         drop(carried(SLOW));
-        assert_eq!(speed.lock().frame_bytes(), SMALL_BYTES);
+        assert_eq!(speed.lock().frame_bytes, SMALL_BYTES);
     }
 
     #[tokio::test]
@@ -232,7 +247,7 @@ mod tests {
             speed.carry(body()).into_data_stream().map(|frame| frame.expect("a frame")).collect().await;
         assert!(frames.iter().all(|frame| frame.len() <= SMALL_BYTES));
         assert!(frames.concat() == chunks.concat(), "other bytes");
-        speed.lock().is_fast = true;
+        speed.lock().frame_bytes = FRAME;
         let first = speed.carry(body()).into_data_stream().next().await;
         assert!(first.is_some_and(|frame| frame.is_ok_and(|frame| frame == chunks[0])), "one frame a chunk");
     }

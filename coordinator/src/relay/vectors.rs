@@ -87,6 +87,9 @@ impl VectorCache {
             for _ in 0..2 {
                 self.fleet.collect_vectors(run, BTreeSet::new());
             }
+            if let Err(error) = self.store.blobs().shrink() {
+                tracing::warn!(%error, "spare files cannot be removed");
+            }
         }
     }
 

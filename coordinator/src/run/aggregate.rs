@@ -97,7 +97,8 @@ impl Survey {
     /// Surveys one vector that is there on all cores, with the result that it would have had on its way.
     pub(crate) fn of(vector: &[f32]) -> Self {
         let mut survey = Self::new(std::iter::once(vector.len()));
-        let parts: Vec<(f64, f32)> = vector.par_chunks(BLOCK).map(squares_and_largest).collect();
+        let parts: Vec<(f64, f32)> =
+            vector.par_chunks(BLOCK).with_min_len(FEW / BLOCK).map(squares_and_largest).collect();
         let join =
             |(sum, most): (f64, f32), (squares, largest): (f64, f32)| (sum + squares, most.max(largest));
         survey.vectors = vec![parts.into_iter().fold((0.0, 0.0), join)];

@@ -207,7 +207,7 @@ pub(crate) struct Spill {
     announced: Digest,
     /// Scalars in the file.
     start: usize,
-    /// Values that have arrived after those.
+    /// Values that have arrived after those, then room for more.
     rest: Vec<f32>,
 }
 
@@ -279,14 +279,15 @@ impl Spill {
         if ready < PART && self.received < self.length {
             return Ok(());
         }
-        let mut rest = Vec::with_capacity(2 * PART);
-        rest.extend_from_slice(&self.rest[ready..]);
-        let values = std::mem::replace(&mut self.rest, rest);
+        let values = std::mem::take(&mut self.rest);
         let file = Arc::clone(&self.file);
         let at = self.start as u64 * 4;
+        let held = self.received.div_ceil(4) as usize - self.start;
         self.start += ready;
-        let write = move || file.write_all_at(bytemuck::cast_slice(&values[..ready]), at);
-        tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
+        let write = move || file.write_all_at(bytemuck::cast_slice(&values[..ready]), at).map(|()| values);
+        self.rest = tokio::task::spawn_blocking(write).await.map_err(io::Error::other)??;
+        self.rest.copy_within(ready..held, 0);
+        Ok(())
     }
 }
 

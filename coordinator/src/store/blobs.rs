@@ -32,6 +32,8 @@ use std::{
 /// a thousand workers costs more than a few MiB. Larger ones come from the page cache.
 const CACHED_BYTES: usize = 1024 * 1024;
 const CACHED_VECTORS: usize = 8;
+/// Smaller files are removed and not written again: they have few blocks to allocate and to free.
+const SPARE_BYTES: u64 = 256 * 1024;
 /// Files that are kept to be written again.
 const SPARE_FILES: usize = 2;
 
@@ -306,7 +308,7 @@ impl Blobs {
         let length = entry.metadata()?.len();
         let mut files = self.files();
         let read = files.open.get(&digest).is_some_and(|file| file.strong_count() > 0);
-        if read || length <= CACHED_BYTES as u64 {
+        if read || length < SPARE_BYTES {
             return fs::remove_file(entry.path());
         }
         let spare = self.partial();

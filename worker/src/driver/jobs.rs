@@ -79,6 +79,8 @@ pub(super) struct Jobs {
     threads: usize,
     /// The last upload of a run that was found faulty, and why: never sent again.
     faulty: BTreeMap<RunId, (Digest, String)>,
+    /// Start of the present job.
+    began: Instant,
 }
 
 impl Jobs {
@@ -103,12 +105,14 @@ impl Jobs {
             tells_scores: config.tells_scores,
             threads: config.training_threads(),
             faulty: BTreeMap::new(),
+            began: Instant::now(),
         }
     }
 
     /// Works until nobody orders any more.
     pub(super) async fn serve(mut self, mut orders: mpsc::Receiver<Order>, events: mpsc::Sender<Tagged>) {
         while let Some(Order { id, work, cancel }) = orders.recv().await {
+            self.began = Instant::now();
             match work {
                 Work::Train(assignment) => self.train_or_decline(&assignment, &cancel).await,
                 Work::Evaluate(evaluation) => self.evaluate_or_report(&evaluation, &cancel).await,
@@ -181,7 +185,7 @@ impl Jobs {
                 let length = self.trainer.prepare(Arc::clone(&order.spec)).await?;
                 self.trainer.admit(order, Arc::clone(&algorithm), length).await?;
                 let down = self.vectors(order, algorithm.as_ref(), length, cancel).await?;
-                let mut reporter = Reporter::new(&self.line, run, *round, Phase::Training);
+                let mut reporter = Reporter::new(&self.line, run, *round, Phase::Training, self.began);
                 let watched = self.masking.as_ref().filter(|_| order.spec.secure.is_some());
                 let watched = watched.map(|masking| masking.unless_refused(run, *round, cancel));
                 // The number of steps would tell that of examples.
@@ -279,7 +283,7 @@ impl Jobs {
         }
         let began = Instant::now();
         let length = wanted.length as usize;
-        let mut reporter = Reporter::new(&self.line, run, round, Phase::Fetching);
+        let mut reporter = Reporter::new(&self.line, run, round, Phase::Fetching, self.began);
         let mut report = |done| reporter.report(done, length as u64 * 4);
         let room = self.cache.room(length);
         let fetching = fetch(&mut self.line, run.as_str(), wanted.digest, room, &mut report);
@@ -320,7 +324,7 @@ impl Jobs {
             return Err(Ended::Declined(DeclineReason::Training, detail));
         }
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
-        let mut reporter = Reporter::new(&self.line, run, round, Phase::Uploading);
+        let mut reporter = Reporter::new(&self.line, run, round, Phase::Uploading, self.began);
         let mut report = |done| reporter.report(done, bytes);
         let began = Instant::now();
         let verdict = unless(cancel, upload_bytes(&mut self.line, header, &parts, &mut report)).await?;

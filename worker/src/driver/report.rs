@@ -13,7 +13,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// Reports are at least so far apart.
+/// Reports are at least so far apart, and so far from the start of their job: a shorter job is not reported.
 const APART: Duration = Duration::from_millis(250);
 /// A phase in which nothing was done for so long has come to a standstill, where reports come by the clock.
 const STANDSTILL: Duration = Duration::from_mins(5);
@@ -24,14 +24,15 @@ pub(super) struct Reporter {
     run: RunId,
     round: u64,
     phase: Phase,
-    last: Option<Instant>,
+    last: Instant,
     /// Time at which something was done last, where reports come by the clock.
     moved: Option<watch::Sender<Instant>>,
 }
 
 impl Reporter {
-    pub(super) fn new(line: &Line, run: &RunId, round: u64, phase: Phase) -> Self {
-        Self { line: line.clone(), run: run.clone(), round, phase, last: None, moved: None }
+    /// Reports a phase of the job that `began` then.
+    pub(super) fn new(line: &Line, run: &RunId, round: u64, phase: Phase, began: Instant) -> Self {
+        Self { line: line.clone(), run: run.clone(), round, phase, last: began, moved: None }
     }
 
     /// Says from now on that the phase goes on, and nothing else, where nobody may learn how much is due. That is said by
@@ -39,7 +40,7 @@ impl Reporter {
     pub(super) fn keep_to_clock(&mut self) -> AbortOnDropHandle<()> {
         let (moved, last) = watch::channel(Instant::now());
         self.moved = Some(moved);
-        let clock = Self::new(&self.line, &self.run, self.round, self.phase);
+        let clock = Self::new(&self.line, &self.run, self.round, self.phase, self.last);
         AbortOnDropHandle::new(tokio::spawn(async move {
             for report in 1.. {
                 sleep(HEARTBEAT).await;
@@ -56,10 +57,10 @@ impl Reporter {
             moved.send_replace(Instant::now());
             return;
         }
-        if self.last.is_some_and(|last| last.elapsed() < APART) {
+        if self.last.elapsed() < APART {
             return;
         }
-        self.last = Some(Instant::now());
+        self.last = Instant::now();
         self.say(done, due);
     }
 

@@ -30,7 +30,7 @@ pub(super) async fn upload_weights(
     let (mut header, vectors) = first_model(trainer.open(Arc::clone(spec)).await?).offer();
     (header.run, header.worker) = (run.to_string(), worker.to_string());
     let bytes = vectors.values().map(|vector| vector.len() as u64 * 4).sum();
-    let mut reporter = Reporter::new(line, run, 0, Phase::Uploading);
+    let mut reporter = Reporter::new(line, run, 0, Phase::Uploading, tokio::time::Instant::now());
     let mut report = |done| reporter.report(done, bytes);
     let offer = Offer { header, vectors };
     let verdict = unless(cancel, upload(line, &offer, &mut report)).await??;
