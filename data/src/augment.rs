@@ -100,6 +100,10 @@ impl Pixels {
         let plane = self.height * self.width;
         let planes = image.chunks_exact(plane).zip(out.chunks_exact_mut(plane)).zip(tables);
         for ((source, target), table) in planes {
+            if pose.shift == (0, 0) && !pose.mirrored {
+                target.iter_mut().zip(source).for_each(|(value, pixel)| *value = table[usize::from(*pixel)]);
+                continue;
+            }
             for (y, line) in target.chunks_exact_mut(self.width).enumerate() {
                 let Some(from) = shifted(y, pose.shift.0, self.height) else { continue };
                 let source = &source[from * self.width..][..self.width];

@@ -72,7 +72,7 @@ pub(crate) struct Args {
     /// Procedural digits to train on
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(10..=10_000_000))]
     examples: u32,
-    /// Clients that run side by side; 0: one for each core
+    /// Clients that run side by side, and threads that evaluate beside them; 0: one for each core
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
     /// Where clients train: auto (a GPU where one can be used, else the CPU), cpu, cuda or cuda:N

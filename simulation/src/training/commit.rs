@@ -53,12 +53,26 @@ impl Server<'_> {
         if let Some(told) = told {
             tell_noisy_metrics(&mut metrics, told);
         }
-        let mut line = Line::new(metrics);
+        Ok(Some(Line::new(metrics)))
+    }
+
+    /// Writes into the line of the committed round how good its model is, if that is due.
+    pub(super) fn evaluate(&self, line: &mut Line) -> Result<(), SimulationError> {
         let EvaluationSpec { central, every, .. } = self.spec.evaluation;
-        if central && is_due(every, round, self.spec.rounds) {
-            self.evaluator.judge(&self.vectors, &mut line)?;
+        if central && is_due(every, line.metrics.round, self.spec.rounds) {
+            self.evaluator.judge(&self.vectors, line)?;
         }
-        Ok(Some(line))
+        Ok(())
+    }
+
+    /// Tells whether clients may train before the committed round is evaluated and stored: they read nothing from the
+    /// store, and share no paid provider, model process or GPU with the evaluation.
+    pub(super) fn lets_clients_ahead(&self) -> bool {
+        let reads_store = self.spec.has_client_state(self.algorithm) || !self.algorithm.recalled().is_empty();
+        let is_shared = self.evaluator.trained_by.is_some()
+            || self.model.answers().is_some()
+            || self.model.device().is_some();
+        self.spec.asynchronous.is_none() && !reads_store && !is_shared
     }
 
     /// Takes over what the evaluated rounds have shown. `round` is the last one: its model is the present one.

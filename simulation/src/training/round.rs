@@ -374,7 +374,27 @@ impl<'a, 'w> Drive<'a, 'w> {
         }
         let actions = self.decide(Event::Committed { round, digest });
         self.due.extend(actions);
-        Ok(())
+        self.assign_ahead()?;
+        self.line.as_mut().map_or(Ok(()), |line| self.server.evaluate(line))
+    }
+
+    /// Gives the next round's orders out of turn, so that its clients train beside the evaluation of this one. Their
+    /// updates wait in the queue: all else keeps its order.
+    fn assign_ahead(&mut self) -> Step {
+        let is_order = |action: &Action| matches!(action, Action::Assign { .. });
+        let leaves_orders_alone = |action: &Action| {
+            matches!(
+                action,
+                Action::Persist | Action::Publish(_) | Action::Arm { .. } | Action::Closed { .. }
+            )
+        };
+        let may = self.due.iter().all(|action| is_order(action) || leaves_orders_alone(action));
+        if !(may && self.server.lets_clients_ahead()) {
+            return Ok(());
+        }
+        let (orders, rest): (VecDeque<_>, _) = self.due.drain(..).partition(is_order);
+        self.due = rest;
+        orders.into_iter().try_for_each(|order| self.perform(order))
     }
 
     /// The clients evaluate the committed model, as workers do.
