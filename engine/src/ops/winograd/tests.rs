@@ -102,7 +102,7 @@ fn the_operation_and_its_gradients_match_plain_loops() {
         (3, [3, 9, 9, 64, 32, 0], false),
         (3, [2, 5, 6, 32, 32, 2], true),
         (5, [2, 7, 6, 32, 64, 2], true),
-        (5, [3, 9, 8, 64, 32, 0], false),
+        (5, [3, 11, 8, 64, 32, 0], false),
     ] {
         let (g, [b, h, w, c, f, padding]) = (geometry(side, case), case);
         assert!(pays(&g), "{g:?}");
