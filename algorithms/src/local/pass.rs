@@ -42,7 +42,7 @@ impl<S: Scalar> Pass<'_, S> {
     /// Moves the weights; the gradient is scratch.
     ///
     /// # Panics
-    /// If the vectors differ in length.
+    /// Panics if the vectors differ in length.
     #[inline(never)]
     pub(super) fn run(&self, mut whole: StepSlices<'_, S>, threads: &dyn Threads) {
         let length = whole.w.len();
@@ -78,7 +78,7 @@ impl<S: Scalar> Pass<'_, S> {
         self.plan.shift.as_ref().map_or(&[], |shift| shift.as_slice())
     }
 
-    /// Whether shift and prox term are split around the clip.
+    /// Tells whether shift and prox term are split around the clip.
     fn is_compat(&self) -> bool {
         self.size.compat
             && !matches!(self.update, Update::Adam { .. } | Update::Amsgrad { .. } | Update::Own(_))

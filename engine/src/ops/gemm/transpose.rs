@@ -15,7 +15,7 @@ pub(super) type Square = unsafe fn(from: *const f32, stride: usize, count: usize
 /// rows are `width` apart. Up to a register's scalars of each row are overwritten.
 ///
 /// # Panics
-/// If a slice is too short.
+/// Panics if a slice is too short.
 pub(super) fn transpose(
     kernel: Kernel,
     from: Matrix<'_>,
