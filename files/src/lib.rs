@@ -12,6 +12,7 @@ pub use text::{read_settings, read_text, refuse_large};
 
 use rustix::io::Errno;
 use std::{
+    ffi::OsStr,
     fs::{self, File, OpenOptions},
     io::{self, BufWriter, ErrorKind, Write},
     os::unix::fs::OpenOptionsExt,
@@ -26,6 +27,8 @@ pub const SECRET: u32 = 0o600;
 
 /// Beginning of a neighbour's name.
 const NEIGHBOUR: &str = ".starling-";
+/// Extension of a folder that is being removed.
+const REMOVED: &str = "removed";
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Puts a new file of this mode in the place of `path`, durably, or leaves what is there.
@@ -77,11 +80,31 @@ pub fn remove_partial(folder: &Path) -> io::Result<()> {
     };
     for entry in entries {
         let entry = entry?;
-        if entry.file_name().as_encoded_bytes().starts_with(NEIGHBOUR.as_bytes()) {
+        if is_partial(&entry.file_name()) {
             fs::remove_file(entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Tells the name of a file that is being written, or that a crash has left half written.
+pub fn is_partial(name: &OsStr) -> bool {
+    name.as_encoded_bytes().starts_with(NEIGHBOUR.as_bytes())
+}
+
+/// Removes a folder so that a crash leaves all of it under its name, or nothing. The next call removes what is left
+/// under another one.
+///
+/// # Errors
+/// If it cannot be renamed or removed; one that does not exist is in order.
+pub fn remove_folder(folder: &Path) -> io::Result<()> {
+    let away = folder.with_added_extension(REMOVED);
+    let unless_absent = |done: io::Result<()>| match done {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        done => done,
+    };
+    unless_absent(fs::remove_dir_all(&away))?;
+    unless_absent(fs::rename(folder, &away).and_then(|()| fs::remove_dir_all(&away)))
 }
 
 fn folder_of(path: &Path) -> &Path {
@@ -126,6 +149,17 @@ mod tests {
         assert_eq!(failed.unwrap_err().to_string(), "the disk is full");
         assert_eq!(fs::read(&path).unwrap(), b"old");
         assert_eq!(names(folder.path()), ["key"]);
+    }
+
+    #[test]
+    fn a_folder_is_removed_with_what_a_crash_left_of_an_earlier_one() {
+        let parent = tempfile::tempdir().unwrap();
+        for name in ["state/store", "state.removed/store", "other"] {
+            fs::create_dir_all(parent.path().join(name)).unwrap();
+        }
+        remove_folder(&parent.path().join("state")).unwrap();
+        remove_folder(&parent.path().join("state")).unwrap();
+        assert_eq!(names(parent.path()), ["other"]);
     }
 
     #[test]

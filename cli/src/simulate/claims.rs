@@ -15,7 +15,7 @@ use simulation::training::Stop;
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions, TryLockError},
-    io::{ErrorKind, Read, Seek, Write},
+    io::{ErrorKind, Read, Write},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{
@@ -220,15 +220,11 @@ impl Claimant {
             }
             let mine = last.map_or(0, |last| last + 1);
             let path = path_of(folder, mine);
-            let made = OpenOptions::new().read(true).write(true).create_new(true).open(&path);
-            let file = match made {
+            let file = match create_claim(folder, &path) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 made => made.map_err(cannot)?,
             };
-            // Whoever looks at it holds the lock for a moment; where there are none the file's time does.
-            let _ = file.lock();
             let mut claim = Claim { path, file, beat: None };
-            claim.write(&Holder::this()).map_err(cannot)?;
             if newest(folder).map_err(cannot)? != Some(mine) {
                 // Somebody had taken it before this process looked.
                 claim.remove();
@@ -289,6 +285,27 @@ impl Claimant {
     }
 }
 
+/// Makes the file of a claim, unless there is one. It is locked and names this process when it gets its name: an empty
+/// one, left by a kill, would pass for that of a process on another machine.
+fn create_claim(folder: &Path, path: &Path) -> std::io::Result<File> {
+    let create = |path: &Path| {
+        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
+        // Whoever looks at it holds the lock for a moment; where there are none the file's time does.
+        let _ = file.lock();
+        write_holder(&file, &Holder::this())?;
+        Ok(file)
+    };
+    let draft = tempfile::Builder::new().prefix(&format!("{PREFIX}draft-")).make_in(folder, create)?;
+    // A name that is taken is refused here, too. Some file systems (FUSE) can neither link nor rename without replacing.
+    draft.persist_noclobber(path).or_else(|_| create(path))
+}
+
+/// Writes over what a claim says, which is never longer: a kill leaves the old text or the new one.
+fn write_holder(file: &File, holder: &Holder) -> std::io::Result<()> {
+    file.write_all_at(&serde_json::to_vec(holder)?, 0)?;
+    file.sync_all()
+}
+
 /// Writes a file's first byte anew, so that it gets the time of its file system.
 fn renew(file: &File) -> std::io::Result<()> {
     let mut first = [0];
@@ -298,14 +315,6 @@ fn renew(file: &File) -> std::io::Result<()> {
 }
 
 impl Claim {
-    fn write(&mut self, holder: &Holder) -> std::io::Result<()> {
-        let text = serde_json::to_string(holder)?;
-        self.file.set_len(0)?;
-        self.file.rewind()?;
-        self.file.write_all(text.as_bytes())?;
-        self.file.sync_all()
-    }
-
     fn live(&self, folder: PathBuf, mine: u64, stop: Stop) -> Option<(Sender<()>, JoinHandle<()>)> {
         let file = self.file.try_clone().ok()?;
         let (end, ended) = mpsc::channel();
@@ -334,7 +343,7 @@ impl Claim {
         self.fall_silent();
         let holder = Holder { left: Some(why.to_owned()), ..Holder::this() };
         // Where it cannot be written the lock ends with this process anyway.
-        let _ = self.write(&holder);
+        let _ = write_holder(&self.file, &holder);
     }
 
     fn fall_silent(&mut self) {

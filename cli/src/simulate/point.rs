@@ -95,6 +95,8 @@ pub(super) fn run(point: &Point, folder: &Path, examples: Examples, how: &How) -
     if let Some(summary) = claim(folder, &identity)? {
         return Ok(summary);
     }
+    // A failure is harmless: nobody reads half-written files.
+    let _ = files::remove_partial(folder);
     let names = train.schema().map(Schema::classes).unwrap_or_default();
     let setup = Setup {
         spec: own.as_ref().map_or_else(|| point.spec.clone(), |own| own.1.spec.clone()),
@@ -145,11 +147,11 @@ pub(super) fn is_unused(folder: &Path) -> bool {
     files_of(folder).is_ok_and(|files| files.is_empty())
 }
 
-/// Names in a folder, but for those that say who runs the point.
+/// Names in a folder, but for those that say who runs the point, and those of files that a kill left half written.
 fn files_of(folder: &Path) -> std::io::Result<Vec<OsString>> {
     let names: Result<Vec<OsString>, _> =
         std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.file_name())).collect();
-    Ok(names?.into_iter().filter(|name| !is_claim(name)).collect())
+    Ok(names?.into_iter().filter(|name| !is_claim(name) && !files::is_partial(name)).collect())
 }
 
 /// Makes the folder this simulation's, or finds that it is; gives the summary of a finished one.

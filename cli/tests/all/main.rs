@@ -12,6 +12,7 @@ mod demo;
 mod fleet;
 mod forget;
 mod judged;
+mod kill_points;
 mod manual;
 mod masked;
 mod namespaces;

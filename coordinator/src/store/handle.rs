@@ -23,6 +23,12 @@ use std::{
 /// redb keeps up to 1 GiB of pages by default; the coordinator reads little of what it wrote.
 pub(super) const CACHE_BYTES: usize = 128 * 1024;
 
+/// Length of redb's magic number, and of the page whose header it begins.
+const MAGIC_BYTES: usize = 9;
+const PAGE_BYTES: usize = 4096;
+/// Upper bound on the length of a database that holds nothing.
+const NEW_BYTES: u64 = 4 << 20;
+
 /// Ending of a copy in the making.
 const COPY: &str = "partial";
 /// Bytes of it that are written at a time.
@@ -143,6 +149,22 @@ impl Handle {
         owed.rows.clear();
         Ok(())
     }
+}
+
+/// Empties a file whose creation a crash has interrupted, so that it is created anew. redb gives a new file its length
+/// first and its magic number last, and refuses one without.
+pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    if file.metadata()?.len() > NEW_BYTES || file.try_lock().is_err() {
+        return Ok(());
+    }
+    let bytes = fs::read(path)?;
+    let mut outside_header = bytes.iter().take(MAGIC_BYTES).chain(bytes.iter().skip(PAGE_BYTES));
+    if outside_header.all(|byte| *byte == 0) {
+        file.set_len(0)?;
+    }
+    // A child process that is just starting would keep the lock beyond this function.
+    file.unlock()
 }
 
 /// Puts a copy in the place of a database and opens it.

@@ -129,9 +129,14 @@ impl Store {
         let fail = |detail: String| StoreError::Directory { path: dir.to_owned(), detail };
         std::fs::create_dir_all(dir).map_err(|error| fail(format!("cannot be created: {error}")))?;
         let file = dir.join(DATABASE);
-        if !file.exists() && std::fs::read_dir(dir).map_err(|e| fail(e.to_string()))?.next().is_some() {
+        let entries = std::fs::read_dir(dir).map_err(|error| fail(error.to_string()))?.count();
+        if !file.exists() && entries > 0 {
             let detail = "is not empty and holds no starling.redb; give an empty or a new directory";
             return Err(fail(detail.to_owned()));
+        }
+        if entries == 1 {
+            handle::empty_if_unfinished(&file)
+                .map_err(|error| fail(format!("starling.redb cannot be opened: {error}")))?;
         }
         let database = Handle::open(&file).map_err(|error| match error {
             redb::DatabaseError::DatabaseAlreadyOpen => {

@@ -330,3 +330,20 @@ fn records_of_the_released_program_are_read_and_written_as_they_were() {
     let read: RunEvent = decode("an event", finished.as_bytes()).unwrap();
     assert_eq!(value(&String::from_utf8(encode(&read)).unwrap()), value(&finished));
 }
+
+#[test]
+fn a_database_is_created_anew_only_if_it_has_never_held_anything() {
+    let unfinished = [vec![0; 9], vec![4; 311], vec![0; 73_408]].concat();
+    let damaged = [vec![0; 4096], vec![1; 4096]].concat();
+    let cases = [(&unfinished, false, true), (&unfinished, true, false), (&damaged, false, false)];
+    for (bytes, has_vectors, opens) in cases {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join(DATABASE);
+        fs::write(&file, bytes).unwrap();
+        if has_vectors {
+            fs::create_dir(folder.path().join("vectors")).unwrap();
+        }
+        assert_eq!(Store::open(folder.path()).is_ok(), opens);
+        assert_eq!(fs::read(&file).unwrap() == *bytes, !opens);
+    }
+}

@@ -6,7 +6,7 @@ use algorithms::seed;
 use coordinator::private::Secret;
 use privacy::sampler::Key;
 use rand_chacha::rand_core::Rng;
-use std::{fs, path::Path};
+use std::{fs, io::Write, path::Path};
 
 /// The secret's file name in the folder of what is in the making.
 const FILE: &str = "secret";
@@ -34,7 +34,7 @@ impl Secrets {
             getrandom::fill(&mut bits).map_err(|error| {
                 SimulationError::Failed(format!("the operating system gives no randomness: {error}"))
             })?;
-            fs::write(&path, bits).map_err(fail)?;
+            files::replace_file(&path, files::SECRET, |out| out.write_all(&bits)).map_err(fail)?;
         }
         Ok(Self(Key::new(bits)))
     }

@@ -405,10 +405,5 @@ impl Server<'_> {
 /// Removes what was in the making.
 pub(crate) fn clear(folder: &std::path::Path) -> Result<(), SimulationError> {
     let state: PathBuf = folder.join(STATE);
-    match std::fs::remove_dir_all(&state) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(SimulationError::file(state, error))
-        }
-        _ => Ok(()),
-    }
+    files::remove_folder(&state).map_err(|error| SimulationError::file(state, error))
 }

@@ -1,0 +1,110 @@
+//! A simulation that is killed at any change of a file goes on with the same command, and ends as an undisturbed one.
+//!
+//! Debian's `strace` kills the process at the n-th system call of a kind, for each n: a kill at a random moment finds a
+//! gap of microseconds once in thousands of runs. Without it the tests say so and pass, unless `STARLING_STRACE_NEEDED=1`.
+
+use serde_json::Value;
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
+
+const STARLING: &str = env!("CARGO_BIN_EXE_starling");
+const SIMULATE: &str = "simulate run.toml --examples 20 --threads 1 --checkpoint 0 --json --out";
+const RUN: &str = "
+    name = 'digits'
+    rounds = 2
+    model = { kind = 'linear' }
+    data = { name = 'digits', partition = { kind = 'iid' } }
+    simulation = { clients = 3 }
+";
+/// System calls that change files; `?` allows those that a kind of processor does not have.
+const CALLS: [&str; 10] = [
+    "?mkdir",
+    "mkdirat",
+    "ftruncate",
+    "write",
+    "pwrite64",
+    "?rename",
+    "?renameat",
+    "renameat2",
+    "?unlink",
+    "unlinkat",
+];
+
+fn can_trace() -> bool {
+    let traced = Command::new("strace").args(["-o", "/dev/null", "true"]).output();
+    let can = traced.is_ok_and(|output| output.status.success());
+    assert!(
+        can || std::env::var_os("STARLING_STRACE_NEEDED").is_none(),
+        "strace is missing, or may not trace"
+    );
+    if !can {
+        eprintln!("skipped: it needs Debian's package strace");
+    }
+    can
+}
+
+/// Runs a simulation to its end; gives its model's digest, the lines of its metrics and the names of its files.
+fn finish(folder: &Path, out: &str) -> (Value, usize, BTreeSet<String>) {
+    let output =
+        Command::new(STARLING).current_dir(folder).args(SIMULATE.split(' ')).arg(out).output().unwrap();
+    assert!(output.status.success(), "{out}: {}", String::from_utf8_lossy(&output.stderr));
+    let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let out = folder.join(out);
+    let lines = fs::read_to_string(out.join("metrics.jsonl")).unwrap().lines().count();
+    let names = fs::read_dir(out).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    (summary["model_digest"].clone(), lines, names.filter(|name| !name.starts_with("taken-")).collect())
+}
+
+/// Kills a simulation at a system call; false if it ends before that one.
+fn kill_at(folder: &Path, out: &str, call: &str, number: usize) -> bool {
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-o", "/dev/null", &format!("--trace={call}")]);
+    strace.arg(format!("--inject={call}:signal=KILL:when={number}"));
+    strace.current_dir(folder).arg(STARLING).args(SIMULATE.split(' ')).arg(out);
+    let output = strace.output().unwrap();
+    assert!(
+        matches!(output.status.code(), None | Some(0)),
+        "{out}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    !output.status.success()
+}
+
+fn survives_every_kill(settings: &str) {
+    if !can_trace() {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    fs::write(folder.join("run.toml"), format!("{RUN}{settings}")).unwrap();
+    let undisturbed = finish(folder, "undisturbed");
+    assert!(undisturbed.0.is_string());
+    let mut kills = 0;
+    for call in CALLS {
+        for number in 1.. {
+            let out = format!("{call}-{number}");
+            if !kill_at(folder, &out, call, number) {
+                break;
+            }
+            kills += 1;
+            assert_eq!(finish(folder, &out), undisturbed, "{out}");
+        }
+    }
+    assert!(kills > 20, "{kills}");
+}
+
+#[test]
+fn a_simulation_whose_clients_keep_state_survives_a_kill_at_every_write() {
+    survives_every_kill("algorithm = { kind = 'scaffold' }");
+}
+
+#[test]
+fn a_simulation_without_rounds_survives_a_kill_at_every_write() {
+    survives_every_kill("async = { kind = 'fedbuff', buffer_size = 2, concurrency = 3 }");
+}
+
+#[test]
+fn a_simulation_of_peers_survives_a_kill_at_every_write() {
+    survives_every_kill(
+        "mode = 'decentralised'\nalgorithm = { kind = 'dfedavg' }\ntopology = { kind = 'ring', nodes = 3 }",
+    );
+}
