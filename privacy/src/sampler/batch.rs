@@ -17,6 +17,8 @@ use simd::vectorised;
 
 /// Attempts at a time.
 const BATCH: usize = 512;
+/// Attempts that are added side by side if none of them was dropped.
+const GROUP: usize = 16;
 /// Instead of noise: the attempt was in vain.
 const DROPPED: i64 = i64::MIN;
 
@@ -162,13 +164,33 @@ pub(super) fn add(table: &Table, mut sum: &mut [i64], unit: i64, random: &mut im
         batch.fill(table, random);
         batch.propose(table);
         batch.decide(table, random);
-        let mut at = 0;
-        for noise in batch.noise {
-            let Some(x) = sum.get_mut(at) else { break };
-            let kept = noise != DROPPED;
+        let done = vectorised(
+            #[inline(always)]
+            || add_kept(&batch.noise, sum, unit),
+        );
+        sum = &mut sum[done..];
+    }
+}
+
+/// Adds the noise that was not dropped to the first numbers, as far as there are any; gives how many got one.
+#[inline(always)]
+fn add_kept(noise: &[i64; BATCH], sum: &mut [i64], unit: i64) -> usize {
+    let mut at = 0;
+    for group in noise.as_chunks::<GROUP>().0 {
+        let is_whole = group.iter().fold(true, |whole, noise| whole & (*noise != DROPPED));
+        if let Some(numbers) = sum[at..].first_chunk_mut::<GROUP>().filter(|_| is_whole) {
+            for (x, noise) in numbers.iter_mut().zip(group) {
+                *x = x.wrapping_add(noise.wrapping_mul(unit));
+            }
+            at += GROUP;
+            continue;
+        }
+        for noise in group {
+            let Some(x) = sum.get_mut(at) else { return at };
+            let kept = *noise != DROPPED;
             *x = x.wrapping_add(if kept { noise.wrapping_mul(unit) } else { 0 });
             at += usize::from(kept);
         }
-        sum = &mut sum[at..];
     }
+    at
 }
