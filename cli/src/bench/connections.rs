@@ -33,8 +33,8 @@ pub(crate) struct Args {
     /// Workers
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     workers: u32,
-    /// Scalars of the model
-    #[arg(long, value_name = "P", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    /// Scalars of the model; k and M are thousands and millions
+    #[arg(long, value_name = "P", default_value_t = 1000, value_parser = super::round::small_size::<1>)]
     parameters: u32,
     /// Rounds with all of them
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]

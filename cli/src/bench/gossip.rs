@@ -44,6 +44,9 @@ pub(crate) struct Args {
 pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     let mut rows = Vec::new();
     for size in &args.parameters {
+        if !args.json {
+            output::note(format!("measuring {} peers with {} parameters", args.peers, size.get()));
+        }
         let found = life::interruptible(one(args, size.get())).await?;
         if args.json {
             output::line(&found)?;
@@ -74,8 +77,9 @@ async fn one(args: &Args, parameters: u64) -> Result<Value, Failure> {
     let folder = tempfile::tempdir().map_err(Failure::internal)?;
     let peers = usize::from(args.peers);
     let rounds = args.rounds + WARM;
-    // A share that is still on its way, or being stored, is not to be sent again.
-    let retry = (parameters / 500).clamp(20_000, 600_000);
+    // A share that is still on its way, or being stored, is not to be sent again. The first round waits as long for
+    // peers that were not listening yet.
+    let retry = (parameters / 500).clamp(500 * u64::from(args.peers), 600_000);
     let run = format!(
         "name = \"bench\"\nmode = \"decentralised\"\nrounds = {rounds}\n[model]\nkind = \"flat\"\n\
          parameters = {parameters}\n[data]\nname = \"none\"\n[algorithm]\nkind = \"{}\"\n[evaluation]\nevery = 0\n\

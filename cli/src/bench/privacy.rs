@@ -29,7 +29,7 @@ use training::{LocalNoise, NoisySteps, PrivacyPlan, draw_key};
 /// stream_gigabytes_per_second (ChaCha20, one thread) and pass_seconds.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Models
+    /// Models, by their kinds in a run file: linear, mlp, lenet, cnn
     #[arg(long, value_name = "M,…", value_delimiter = ',', default_values = ["mlp", "lenet", "cnn"])]
     models: Vec<String>,
     /// Records in a step
@@ -90,7 +90,7 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
             "plain, processor ms",
             "DP-SGD, processor ms",
             "of it noise",
-            "ratio",
+            "processor ratio",
         ];
         output::line(table::table(&heading, &rows))?;
     }
@@ -135,7 +135,8 @@ fn step(name: &str, batch: usize, args: &Args) -> Result<Step, Failure> {
          unit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\nnoise_multiplier=1.0\ndelta=1e-5\n\
          sampling={{kind='everyone'}}\n"
     );
-    let spec = RunSpec::from_toml(&text).map_err(Failure::usage)?;
+    let unknown = |_| Failure::usage(format!("--models {name}: expected linear, mlp, lenet or cnn"));
+    let spec = RunSpec::from_toml(&text).map_err(unknown)?;
     let algorithm = spec.make_algorithm().map_err(Failure::usage)?;
     let data = Source::Digits { train: batch.max(10), test: 10, seed: 0 };
     let data = data.load(Split::Train, 80).map_err(Failure::internal)?;

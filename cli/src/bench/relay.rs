@@ -30,8 +30,8 @@ pub(crate) struct Args {
     /// Workers of each region
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=500))]
     workers: u32,
-    /// Scalars of the model
-    #[arg(long, value_name = "P", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    /// Scalars of the model; k and M are thousands and millions
+    #[arg(long, value_name = "P", default_value_t = 100_000, value_parser = super::round::small_size::<1>)]
     parameters: u32,
     /// Rounds that are counted; one more opens connections
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]

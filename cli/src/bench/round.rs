@@ -63,6 +63,14 @@ impl Size {
     }
 }
 
+/// Reads the size of a model that hundreds of workers in one process hold, of at least `LEAST` scalars.
+pub(super) fn small_size<const LEAST: u32>(text: &str) -> Result<u32, String> {
+    const MOST: u32 = 10_000_000;
+    let size = text.parse::<Size>()?.get();
+    let fitting = u32::try_from(size).ok().filter(|size| (LEAST..=MOST).contains(size));
+    fitting.ok_or_else(|| format!("{size} is out of range, expected {LEAST} to {MOST}"))
+}
+
 impl FromStr for Size {
     type Err = String;
 
@@ -299,9 +307,9 @@ fn listing(all: &[Measured]) -> String {
         "workers",
         "parameters",
         "s/round (median)",
-        "bytes alone",
-        "limit",
-        "CPU s/round (coordinator + workers)",
+        "bytes alone, over them",
+        "limit, over it",
+        "CPU s/round (coordinator + workers), over the limit's",
         "coordinator peak",
         "largest worker peak",
         "down/round",
@@ -362,5 +370,12 @@ mod tests {
         let listing = listing(&[with(&[1.5])]);
         assert!(listing.contains("1.0 kB") && listing.contains("2.00 ×"), "{listing}");
         assert_eq!(a_round(&[(5.0, 1.0), (6.0, 3.0), (9.0, 5.0)]), (2.0, 2.0));
+    }
+
+    #[test]
+    fn small_sizes_have_units_and_bounds() {
+        assert_eq!(small_size::<1>("0.1M"), Ok(100_000));
+        assert_eq!(small_size::<1000>("999").unwrap_err(), "999 is out of range, expected 1000 to 10000000");
+        assert!(small_size::<1>("11M").is_err());
     }
 }

@@ -39,8 +39,8 @@ pub(crate) struct Args {
     /// Workers that are there at the same time
     #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u32).range(4..=1000))]
     workers: u32,
-    /// Scalars of the model
-    #[arg(long, value_name = "P", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1000..=10_000_000))]
+    /// Scalars of the model; k and M are thousands and millions
+    #[arg(long, value_name = "P", default_value_t = 20_000, value_parser = super::round::small_size::<1000>)]
     parameters: u32,
     /// Encrypts, and everybody has a certificate
     #[arg(long)]

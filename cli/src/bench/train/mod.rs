@@ -100,6 +100,9 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     if placement.device.is_some() {
         return gpu::measure(args);
     }
+    if args.precision != [Precision::F32] || args.clients != [1] {
+        output::note("--precision and --clients are for a GPU; the CPU measures f32 and one client");
+    }
     let cases = args.models.iter().map(|model| cases::find(model)).collect::<Result<Vec<_>, _>>()?;
     let python = args.against_torch.then(|| Python::new(&args.python)).transpose()?;
     let bar = ProgressBar::new((cases.len() * args.batch.len() * args.threads.len()) as u64);
