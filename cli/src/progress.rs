@@ -1,6 +1,6 @@
 //! Live progress of a run: a bar for its rounds on a terminal, plain lines anywhere else.
 
-use crate::{events, exit::Failure, output, run::Logged};
+use crate::{events, exit::Failure, output, run::Logged, table};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use proto::event::RunEvent;
 use std::{io::IsTerminal, time::Duration};
@@ -34,7 +34,7 @@ impl Board {
     pub(crate) fn resume(&self, committed: u64, quiet: bool) {
         self.bar.set_position(committed);
         if committed > 0 && !quiet {
-            self.note(&format!("goes on after {committed} rounds"));
+            self.note(&format!("goes on after {}", table::things(committed as usize, "round")));
         }
     }
 

@@ -87,7 +87,7 @@ pub fn remove_partial(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Tells the name of a file that is being written, or that a crash has left half written.
+/// Tells whether a name is that of a file which is being written, or which a crash has left half written.
 pub fn is_partial(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(NEIGHBOUR.as_bytes())
 }
@@ -104,7 +104,8 @@ pub fn remove_folder(folder: &Path) -> io::Result<()> {
         done => done,
     };
     unless_absent(fs::remove_dir_all(&away))?;
-    unless_absent(fs::rename(folder, &away).and_then(|()| fs::remove_dir_all(&away)))
+    let renamed = fs::rename(folder, &away).and_then(|()| sync_folder(folder_of(folder)));
+    unless_absent(renamed.and_then(|()| fs::remove_dir_all(&away)))
 }
 
 fn folder_of(path: &Path) -> &Path {

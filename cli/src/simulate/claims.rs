@@ -10,6 +10,7 @@ use crate::{
     exit::{Code, Failure},
     output,
 };
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use simulation::training::Stop;
 use std::{
@@ -27,6 +28,8 @@ use std::{
 };
 
 const PREFIX: &str = "taken-";
+/// Beginning of the name of a claim in the making.
+const DRAFT: &str = "taken-draft-";
 /// Time between two signs of life.
 const BEAT: Duration = Duration::from_secs(30);
 /// Silence after which a process on another machine is watched.
@@ -121,6 +124,7 @@ impl Heartbeat {
 pub(super) struct Claim {
     path: PathBuf,
     file: File,
+    holder: Holder,
     /// Ends the signs of life when it is dropped.
     beat: Option<(Sender<()>, JoinHandle<()>)>,
 }
@@ -220,11 +224,12 @@ impl Claimant {
             }
             let mine = last.map_or(0, |last| last + 1);
             let path = path_of(folder, mine);
-            let file = match create_claim(folder, &path) {
+            let holder = Holder::this();
+            let file = match create_claim(folder, &path, &holder) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 made => made.map_err(cannot)?,
             };
-            let mut claim = Claim { path, file, beat: None };
+            let mut claim = Claim { path, file, holder, beat: None };
             if newest(folder).map_err(cannot)? != Some(mine) {
                 // Somebody had taken it before this process looked.
                 claim.remove();
@@ -233,6 +238,7 @@ impl Claimant {
             for older in 0..mine {
                 let _ = fs::remove_file(path_of(folder, older));
             }
+            remove_drafts(folder);
             claim.beat = claim.live(folder.to_owned(), mine, self.stop.clone());
             return Ok(Ok(claim));
         }
@@ -285,22 +291,38 @@ impl Claimant {
     }
 }
 
-/// Makes the file of a claim, unless there is one. It is locked and names this process when it gets its name: an empty
+/// Makes the file of a claim, unless there is one. It is locked and names its holder when it gets its name: an empty
 /// one, left by a kill, would pass for that of a process on another machine.
-fn create_claim(folder: &Path, path: &Path) -> std::io::Result<File> {
+fn create_claim(folder: &Path, path: &Path, holder: &Holder) -> std::io::Result<File> {
     let create = |path: &Path| {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        // Whoever looks at it holds the lock for a moment; where there are none the file's time does.
+        // Whoever looks at it holds the lock for a moment. Without locks, the file's time decides.
         let _ = file.lock();
-        write_holder(&file, &Holder::this())?;
+        write_holder(&file, holder)?;
         Ok(file)
     };
-    let draft = tempfile::Builder::new().prefix(&format!("{PREFIX}draft-")).make_in(folder, create)?;
-    // A name that is taken is refused here, too. Some file systems (FUSE) can neither link nor rename without replacing.
-    draft.persist_noclobber(path).or_else(|_| create(path))
+    let (file, mut draft) = tempfile::Builder::new().prefix(DRAFT).make_in(folder, create)?.into_parts();
+    if renameat_with(CWD, &*draft, CWD, path, RenameFlags::NOREPLACE).is_ok() {
+        draft.disable_cleanup(true);
+        return Ok(file);
+    }
+    // Either the name is taken, which `create` finds too, or the file system cannot rename so (NFS, FUSE). The draft is
+    // closed before it is removed, since NFS keeps an open file under another name.
+    drop(file);
+    drop(draft);
+    create(path)
 }
 
-/// Writes over what a claim says, which is never longer: a kill leaves the old text or the new one.
+/// Removes the drafts that killed processes have left. A process that lives does without its own.
+fn remove_drafts(folder: &Path) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        if entry.file_name().as_encoded_bytes().starts_with(DRAFT.as_bytes()) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Writes a claim's text in one call, so that a kill leaves the old or the new one. The new one must not be shorter.
 fn write_holder(file: &File, holder: &Holder) -> std::io::Result<()> {
     file.write_all_at(&serde_json::to_vec(holder)?, 0)?;
     file.sync_all()
@@ -341,9 +363,9 @@ impl Claim {
     /// Gives an unfinished point back; `why`: the failure, or nothing.
     pub(super) fn give_back(mut self, why: &str) {
         self.fall_silent();
-        let holder = Holder { left: Some(why.to_owned()), ..Holder::this() };
+        self.holder.left = Some(why.to_owned());
         // Where it cannot be written the lock ends with this process anyway.
-        let _ = write_holder(&self.file, &holder);
+        let _ = write_holder(&self.file, &self.holder);
     }
 
     fn fall_silent(&mut self) {

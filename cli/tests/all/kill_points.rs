@@ -1,10 +1,12 @@
-//! A simulation that is killed at any change of a file goes on with the same command, and ends as an undisturbed one.
+//! A simulation that is killed while its main thread changes a file ends, by the same command, as an undisturbed one.
 //!
-//! Debian's `strace` kills the process at the n-th system call of a kind, for each n: a kill at a random moment finds a
-//! gap of microseconds once in thousands of runs. Without it the tests say so and pass, unless `STARLING_STRACE_NEEDED=1`.
+//! Debian's `strace` kills the process at the n-th system call of a kind, for each n: a kill at a random moment seldom
+//! finds a gap of microseconds. It counts for each thread, so the first calls of others are passed over. Without
+//! `strace` the tests say so and pass, unless `STARLING_STRACE_NEEDED=1`.
 
+use rustix::process::Signal;
 use serde_json::Value;
-use std::{collections::BTreeSet, fs, path::Path, process::Command};
+use std::{collections::BTreeSet, fs, os::unix::process::ExitStatusExt, path::Path, process::Command};
 
 const STARLING: &str = env!("CARGO_BIN_EXE_starling");
 const SIMULATE: &str = "simulate run.toml --examples 20 --threads 1 --checkpoint 0 --json --out";
@@ -51,7 +53,8 @@ fn finish(folder: &Path, out: &str) -> (Value, usize, BTreeSet<String>) {
     let out = folder.join(out);
     let lines = fs::read_to_string(out.join("metrics.jsonl")).unwrap().lines().count();
     let names = fs::read_dir(out).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    (summary["model_digest"].clone(), lines, names.filter(|name| !name.starts_with("taken-")).collect())
+    // A kill after the summary leaves the claim, at which nobody looks any more.
+    (summary["model_digest"].clone(), lines, names.filter(|name| name != "taken-0").collect())
 }
 
 /// Kills a simulation at a system call; false if it ends before that one.
@@ -61,12 +64,9 @@ fn kill_at(folder: &Path, out: &str, call: &str, number: usize) -> bool {
     strace.arg(format!("--inject={call}:signal=KILL:when={number}"));
     strace.current_dir(folder).arg(STARLING).args(SIMULATE.split(' ')).arg(out);
     let output = strace.output().unwrap();
-    assert!(
-        matches!(output.status.code(), None | Some(0)),
-        "{out}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    !output.status.success()
+    let is_killed = output.status.signal() == Some(Signal::KILL.as_raw());
+    assert!(is_killed || output.status.success(), "{out}: {output:?}");
+    is_killed
 }
 
 fn survives_every_kill(settings: &str) {
@@ -93,17 +93,17 @@ fn survives_every_kill(settings: &str) {
 }
 
 #[test]
-fn a_simulation_whose_clients_keep_state_survives_a_kill_at_every_write() {
+fn a_simulation_whose_clients_keep_state_survives_kills_between_its_writes() {
     survives_every_kill("algorithm = { kind = 'scaffold' }");
 }
 
 #[test]
-fn a_simulation_without_rounds_survives_a_kill_at_every_write() {
+fn a_simulation_without_rounds_survives_kills_between_its_writes() {
     survives_every_kill("async = { kind = 'fedbuff', buffer_size = 2, concurrency = 3 }");
 }
 
 #[test]
-fn a_simulation_of_peers_survives_a_kill_at_every_write() {
+fn a_simulation_of_peers_survives_kills_between_its_writes() {
     survives_every_kill(
         "mode = 'decentralised'\nalgorithm = { kind = 'dfedavg' }\ntopology = { kind = 'ring', nodes = 3 }",
     );

@@ -23,8 +23,9 @@ use std::{
 /// redb keeps up to 1 GiB of pages by default; the coordinator reads little of what it wrote.
 pub(super) const CACHE_BYTES: usize = 128 * 1024;
 
-/// Length of redb's magic number, and of the page whose header it begins.
+/// Length of the magic number with which redb's header begins.
 const MAGIC_BYTES: usize = 9;
+/// Length of the page that holds the header.
 const PAGE_BYTES: usize = 4096;
 /// Upper bound on the length of a database that holds nothing.
 const NEW_BYTES: u64 = 4 << 20;
@@ -152,7 +153,8 @@ impl Handle {
 }
 
 /// Empties a file whose creation a crash has interrupted, so that it is created anew. redb gives a new file its length
-/// first and its magic number last, and refuses one without.
+/// first and its magic number last, and refuses one without. A file that redb is creating in another process
+/// has its `flock`, and stays.
 pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     if file.metadata()?.len() > NEW_BYTES || file.try_lock().is_err() {
@@ -163,7 +165,7 @@ pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
     if outside_header.all(|byte| *byte == 0) {
         file.set_len(0)?;
     }
-    // A child process that is just starting would keep the lock beyond this function.
+    // Unlocked explicitly: a child between fork and exec shares the descriptor.
     file.unlock()
 }
 

@@ -134,6 +134,7 @@ impl Store {
             let detail = "is not empty and holds no starling.redb; give an empty or a new directory";
             return Err(fail(detail.to_owned()));
         }
+        // A store that was ever opened has `holder` and `vectors` beside its database.
         if entries == 1 {
             handle::empty_if_unfinished(&file)
                 .map_err(|error| fail(format!("starling.redb cannot be opened: {error}")))?;

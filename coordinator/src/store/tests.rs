@@ -335,15 +335,25 @@ fn records_of_the_released_program_are_read_and_written_as_they_were() {
 fn a_database_is_created_anew_only_if_it_has_never_held_anything() {
     let unfinished = [vec![0; 9], vec![4; 311], vec![0; 73_408]].concat();
     let damaged = [vec![0; 4096], vec![1; 4096]].concat();
-    let cases = [(&unfinished, false, true), (&unfinished, true, false), (&damaged, false, false)];
-    for (bytes, has_vectors, opens) in cases {
+    for (case, bytes, has_vectors, opens) in [
+        ("unfinished", &unfinished, false, true),
+        ("wiped, beside vectors", &unfinished, true, false),
+        ("without its header", &damaged, false, false),
+    ] {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join(DATABASE);
         fs::write(&file, bytes).unwrap();
         if has_vectors {
             fs::create_dir(folder.path().join("vectors")).unwrap();
         }
-        assert_eq!(Store::open(folder.path()).is_ok(), opens);
-        assert_eq!(fs::read(&file).unwrap() == *bytes, !opens);
+        assert_eq!(Store::open(folder.path()).is_ok(), opens, "{case}");
+        assert_eq!(fs::read(&file).unwrap() == *bytes, !opens, "{case}");
     }
+}
+
+#[test]
+fn a_database_that_is_open_has_the_lock_which_keeps_it_from_being_emptied() {
+    let folder = tempfile::tempdir().unwrap();
+    let _store = Store::open(folder.path()).unwrap();
+    assert!(fs::File::open(folder.path().join(DATABASE)).unwrap().try_lock().is_err());
 }
