@@ -96,7 +96,7 @@ pub fn is_partial(name: &OsStr) -> bool {
 /// under another one.
 ///
 /// # Errors
-/// If it cannot be renamed or removed; one that does not exist is in order.
+/// Fails if the folder cannot be renamed or removed; one that does not exist is in order.
 pub fn remove_folder(folder: &Path) -> io::Result<()> {
     let away = folder.with_added_extension(REMOVED);
     let unless_absent = |done: io::Result<()>| match done {

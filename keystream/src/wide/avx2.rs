@@ -1,6 +1,6 @@
 //! ChaCha20 with AVX2: a register holds one word of eight blocks.
 //!
-//! There is no instruction that rotates: by 16 and by 8 bits the bytes are shuffled, otherwise two shifts are joined.
+//! AVX2 cannot rotate: rotations by 16 and by 8 bits shuffle the bytes, the others join two shifts.
 
 use super::{CONSTANTS, LANES, SHEAF, WORDS, Word};
 use std::arch::x86_64::{
