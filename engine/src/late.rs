@@ -5,7 +5,7 @@
 //! all threads, instead of written, added up and copied. An element is the sum over all examples, in order.
 
 use super::buffer::Buffer;
-use super::ops::gemm::{Matrix, Target, product};
+use super::ops::gemm::{Matrix, SparseProduct, Target, product};
 use super::shards::Runner;
 use super::tensor::Tensor;
 use std::sync::OnceLock;
@@ -76,6 +76,9 @@ impl Late {
         };
         let height = self.rows;
         let width = self.columns;
+        if let Some(sparse) = SparseProduct::new(left, right, [height, width]) {
+            return runner.split(to, width, |rows, to| sparse.write(rows, to));
+        }
         runner.split(to, width, |rows, to| {
             product(
                 [rows.len(), width, right.len() / width],

@@ -10,9 +10,12 @@
 mod near;
 mod order;
 mod pack;
+mod sparse;
 mod tile;
 mod transpose;
 mod vector;
+
+pub(crate) use sparse::SparseProduct;
 
 use crate::buffer::Buffer;
 use std::ops::Range;

@@ -6,6 +6,7 @@
 
 #![allow(unsafe_code, reason = "a matrix kernel; `multiply` in `mod.rs` checks every bound")]
 
+use super::sparse::Strip;
 use super::transpose::Square;
 use super::vector::{Plain, Vector, prefetch};
 use crate::buffer::LINE;
@@ -71,6 +72,10 @@ pub(super) struct Kernel {
     /// Safety: every element that the tile names lies in borrowed memory, the result in exclusively
     /// borrowed memory, and the processor has the kernel's instructions.
     pub(super) run: unsafe fn(&Tile),
+    /// Computes a strip of a product without its zeros.
+    ///
+    /// Safety: each term has a coefficient and a strip that can be read, and the processor has the kernel's instructions.
+    pub(super) strip: unsafe fn(&mut Strip<'_>),
     /// Transposes in registers, if there are instructions for it.
     pub(super) square: Option<Square>,
 }
@@ -97,12 +102,26 @@ pub(super) static BEST: LazyLock<Kernel> = LazyLock::new(|| *available().last().
 /// All kernels that this processor can run, slowest first.
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_mut, reason = "only x86-64 has a wide path"))]
 pub(super) fn available() -> Vec<Kernel> {
-    let mut kernels = vec![Kernel { name: "plain Rust", lanes: 8, rows: 6, run: plain::run, square: None }];
+    let mut kernels = vec![Kernel {
+        name: "plain Rust",
+        lanes: 8,
+        rows: 6,
+        run: plain::run,
+        strip: plain::strip,
+        square: None,
+    }];
     #[cfg(target_arch = "x86_64")]
     {
         if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") {
             let square: Square = super::transpose::avx2;
-            kernels.push(Kernel { name: "AVX2", lanes: 8, rows: 6, run: avx2::run, square: Some(square) });
+            kernels.push(Kernel {
+                name: "AVX2",
+                lanes: 8,
+                rows: 6,
+                run: avx2::run,
+                strip: avx2::strip,
+                square: Some(square),
+            });
         }
         if is_x86_feature_detected!("avx512f") {
             let square: Square = super::transpose::avx512;
@@ -111,6 +130,7 @@ pub(super) fn available() -> Vec<Kernel> {
                 lanes: 16,
                 rows: 12,
                 run: avx512::run,
+                strip: avx512::strip,
                 square: Some(square),
             });
         }
@@ -208,9 +228,9 @@ unsafe fn store<V: Vector, const R: usize, const N: usize>(t: &Tile, mut sums: [
 }
 
 macro_rules! kernel {
-    ($(#[$attribute:meta])* $name:ident, $vector:ty, $largest:literal, [$($rows:literal)*]) => {
+    ($(#[$attribute:meta])* $name:ident, $vector:ty, $largest:literal, [$($rows:literal)*], [$($registers:literal)*]) => {
         mod $name {
-            use super::{Starts, Tile, Vector, compute};
+            use super::{Starts, Strip, Tile, Vector, compute};
 
             $(#[$attribute])*
             unsafe fn tile<const R: usize, const N: usize, const A: bool, const P: bool>(t: &Tile) {
@@ -225,6 +245,15 @@ macro_rules! kernel {
                         $($rows => tile::<$rows, N, A, P>(t),)*
                         _ => tile::<$largest, N, A, P>(t),
                     }
+                }
+            }
+
+            $(#[$attribute])*
+            pub(super) unsafe fn strip(strip: &mut Strip<'_>) {
+                match strip.registers {
+                    // SAFETY: the caller's contract.
+                    $($registers => unsafe { super::super::sparse::compute::<$vector, $registers>(strip) },)*
+                    other => unreachable!("a strip of {other} registers"),
                 }
             }
 
@@ -246,8 +275,8 @@ macro_rules! kernel {
     };
 }
 
-kernel!(plain, super::Plain, 6, [1 2 3 4 5]);
+kernel!(plain, super::Plain, 6, [1 2 3 4 5], [8 9 10 11 12]);
 #[cfg(target_arch = "x86_64")]
-kernel!(#[target_feature(enable = "avx2,fma")] avx2, std::arch::x86_64::__m256, 6, [1 2 3 4 5]);
+kernel!(#[target_feature(enable = "avx2,fma")] avx2, std::arch::x86_64::__m256, 6, [1 2 3 4 5], [8 9 10 11 12]);
 #[cfg(target_arch = "x86_64")]
-kernel!(#[target_feature(enable = "avx512f")] avx512, std::arch::x86_64::__m512, 12, [1 2 3 4 5 6 7 8 9 10 11]);
+kernel!(#[target_feature(enable = "avx512f")] avx512, std::arch::x86_64::__m512, 12, [1 2 3 4 5 6 7 8 9 10 11], [5 6 7 8]);

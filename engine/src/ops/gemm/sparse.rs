@@ -1,0 +1,205 @@
+//! Products whose left factor is mostly zeros, as the gradient behind a rectifier is.
+//!
+//! A row of the result is the sum of those rows of the right factor whose coefficient is not zero. A strip of it stays
+//! in registers, and the same strip of the right factor in the nearest cache, so that a term costs little more than
+//! in a tile. Every sum has the terms of the dense product in their order, without those that add nothing.
+
+#![allow(unsafe_code, reason = "a matrix kernel; `new` and `multiply` check every bound")]
+
+use super::tile::{BEST, Kernel};
+use super::vector::{Vector, prefetch};
+use crate::buffer::{Buffer, LINE};
+use algorithms::is_finite;
+use simd::vectorised;
+use std::ops::Range;
+
+/// Most scalars of a strip.
+const WIDEST: usize = 128;
+/// Most registers of a strip.
+const REGISTERS: usize = 12;
+/// Largest depth: a bit for each term, and a strip of the right factor that fits the nearest cache.
+const DEEPEST: usize = u64::BITS as usize;
+/// Largest share of coefficients other than zero at which the sparse product is taken.
+const DENSEST: f32 = 0.625;
+/// Rows by which the result is prefetched.
+const AHEAD: usize = 2;
+
+/// The factors of `leftᵀ · right`, where it pays to leave out the zeros of `left`.
+#[derive(Debug)]
+pub(crate) struct SparseProduct<'a> {
+    left: &'a [f32],
+    right: &'a [f32],
+    columns: usize,
+    /// For each row of the result, a bit for each coefficient that is not zero.
+    terms: Vec<u64>,
+}
+
+/// One call of the kernel: a strip of consecutive rows of the result.
+#[derive(Debug)]
+pub(super) struct Strip<'a> {
+    /// Terms of the rows.
+    terms: &'a [u64],
+    /// The left factor from the first row's coefficient on, rows of `left_stride`.
+    left: &'a [f32],
+    left_stride: usize,
+    /// Strips of the right factor's rows. Addresses: with an index, a load is a second operation on Intel's cores.
+    right: [*const f32; DEEPEST],
+    /// Width, in registers.
+    pub(super) registers: usize,
+    /// The result from the strip's first column on, rows of `stride`.
+    result: &'a mut [f32],
+    stride: usize,
+}
+
+impl<'a> SparseProduct<'a> {
+    /// Takes the factors of a result of so many rows and columns. `None`: the dense product is faster, or differs,
+    /// since zero times infinity is no number.
+    ///
+    /// # Panics
+    /// If the factors differ in depth.
+    pub(crate) fn new(left: &'a [f32], right: &'a [f32], [rows, columns]: [usize; 2]) -> Option<Self> {
+        assert_eq!(left.len() * columns, right.len() * rows, "the factors differ in depth");
+        if left.is_empty() || columns < WIDEST || right.len() > DEEPEST * columns {
+            return None;
+        }
+        let terms = nonzeros(left, rows);
+        let count: usize = terms.iter().map(|bits| bits.count_ones() as usize).sum();
+        let pays = count as f32 <= DENSEST * left.len() as f32;
+        (pays && is_finite(right)).then_some(Self { left, right, columns, terms })
+    }
+
+    /// Overwrites `to` by some rows of the product.
+    pub(crate) fn write(&self, rows: Range<usize>, to: &mut [f32]) {
+        self.multiply(*BEST, rows, to);
+    }
+
+    fn multiply(&self, kernel: Kernel, rows: Range<usize>, to: &mut [f32]) {
+        let Self { left, right, columns, .. } = *self;
+        assert_eq!(to.len(), rows.len() * columns, "destination of another size");
+        let registers = registers(kernel, columns);
+        let width = registers * kernel.lanes;
+        let mut near = Buffer::any(right.len() / columns * width);
+        // The last strip ends with the row, and may write some columns a second time.
+        for first in (0..columns).step_by(width).map(|first| first.min(columns - width)) {
+            for (to, from) in near.chunks_exact_mut(width).zip(right.chunks_exact(columns)) {
+                to.copy_from_slice(&from[first..][..width]);
+            }
+            let mut strip = Strip {
+                terms: &self.terms[rows.clone()],
+                left: &left[rows.start..],
+                left_stride: self.terms.len(),
+                right: std::array::from_fn(|row| near.as_ptr().wrapping_add(row * width)),
+                registers,
+                result: to.get_mut(first..).unwrap_or_default(),
+                stride: columns,
+            };
+            // SAFETY: only rows that both factors have are terms, and `near` has a strip of each; the kernel suits
+            // this processor.
+            unsafe { (kernel.strip)(&mut strip) }
+        }
+    }
+}
+
+/// For each column of a matrix, a bit for each row in which it is not zero.
+fn nonzeros(matrix: &[f32], columns: usize) -> Vec<u64> {
+    let mut all = vec![0; columns];
+    vectorised(
+        #[inline(always)]
+        || {
+            for (row, values) in matrix.chunks_exact(columns).enumerate() {
+                for (bits, value) in all.iter_mut().zip(values) {
+                    *bits |= u64::from(*value != 0.0) << row;
+                }
+            }
+        },
+    );
+    all
+}
+
+/// Registers of a strip: as few strips as can be, and as narrow.
+fn registers(kernel: Kernel, columns: usize) -> usize {
+    let all = columns.div_ceil(kernel.lanes);
+    let most = REGISTERS.min(WIDEST / kernel.lanes);
+    all.div_ceil(all.div_ceil(most))
+}
+
+/// SAFETY: as `Kernel::strip`, with `N` registers.
+#[inline(always)]
+pub(super) unsafe fn compute<V: Vector, const N: usize>(strip: &mut Strip<'_>) {
+    let Strip { terms, left, left_stride, stride, .. } = *strip;
+    let width = N * V::LANES;
+    for (i, (&(mut terms), row)) in terms.iter().zip(strip.result.chunks_mut(stride)).enumerate() {
+        let row = row[..width].as_mut_ptr();
+        for line in 0..=width / LINE {
+            prefetch(row.wrapping_add(AHEAD * stride + line * LINE));
+        }
+        // SAFETY: the caller's contract; `row` is the start of `width` scalars.
+        unsafe {
+            let mut sums = [V::splat(0.0); N];
+            while terms != 0 {
+                let term = terms.trailing_zeros() as usize;
+                terms &= terms - 1;
+                let value = V::splat(*left.get_unchecked(term * left_stride + i));
+                for (v, sum) in sums.iter_mut().enumerate() {
+                    *sum = value.multiply_add(V::load(strip.right[term].add(v * V::LANES)), *sum);
+                }
+            }
+            for (v, sum) in sums.into_iter().enumerate() {
+                sum.store(row.add(v * V::LANES));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Matrix, Target, product_with, tile::available};
+    use super::*;
+    use crate::ops::testing::numbers;
+
+    /// Numbers of which about two thirds are zero.
+    fn rectified(count: usize) -> Vec<f32> {
+        numbers(count, 1).into_iter().map(|value| (value - 0.33).max(0.0)).collect()
+    }
+
+    #[test]
+    fn leaving_out_zeros_gives_the_bytes_of_the_dense_product() {
+        let sizes = (128..=290).map(|n| (7, n, 5)).chain([(30, 128, 1), (200, 784, 50), (9, 1_001, 64)]);
+        for (m, n, k) in sizes {
+            let left = rectified(k * m);
+            let right = numbers(k * n, 2);
+            let sparse = SparseProduct::new(&left, &right, [m, n]).unwrap();
+            for kernel in available() {
+                let mut dense = vec![f32::NAN; m * n];
+                let target = Target::replace(&mut dense, n);
+                product_with(kernel, [m, n, k], target, Matrix::columns(&left, m), Matrix::rows(&right, n));
+                let mut parts = vec![f32::NAN; m * n];
+                let (top, bottom) = parts.split_at_mut(3 * n);
+                sparse.multiply(kernel, 0..3, top);
+                sparse.multiply(kernel, 3..m, bottom);
+                let bits = |values: &[f32]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
+                assert_eq!(bits(&parts), bits(&dense), "{m}×{n}×{k}, {}", kernel.name);
+            }
+        }
+    }
+
+    #[test]
+    fn a_factor_of_zeros_alone_gives_zeros() {
+        let right = numbers(3 * 128, 2);
+        let mut to = vec![f32::NAN; 2 * 128];
+        SparseProduct::new(&[0.0; 6], &right, [2, 128]).unwrap().write(0..2, &mut to);
+        assert_eq!(to, [0.0; 256]);
+    }
+
+    #[test]
+    fn the_dense_product_keeps_what_is_narrow_deep_dense_or_not_finite() {
+        for (case, left, right, columns) in [
+            ("narrow", rectified(5 * 20), numbers(5 * 127, 2), 127),
+            ("deep", rectified(65 * 20), numbers(65 * 128, 2), 128),
+            ("dense", numbers(5 * 20, 1), numbers(5 * 128, 2), 128),
+            ("infinite", rectified(5 * 20), vec![f32::INFINITY; 5 * 128], 128),
+        ] {
+            assert!(SparseProduct::new(&left, &right, [20, columns]).is_none(), "{case}");
+        }
+    }
+}
