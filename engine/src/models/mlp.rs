@@ -13,16 +13,22 @@
 //!         return self.fc3(x)
 //! ```
 
-use super::{Built, Network, flat, positive};
+use super::{Built, Network, SHARD, flat, positive};
 use crate::layers::Linear;
 use crate::layout::{Layout, Params};
 use crate::shards::Shard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
+/// Most weights of a small network: a second shard passes over them once more, and a second thread gains little.
+const FEW_WEIGHTS: usize = 256 * 1_024;
+/// Most examples in a shard of a network with at most [`FEW_WEIGHTS`] weights.
+const LARGE_SHARD: usize = 64;
+
 #[derive(Debug)]
 struct Mlp {
     inputs: usize,
+    shard: usize,
     hidden: Vec<Linear>,
     last: Linear,
 }
@@ -37,7 +43,10 @@ pub(super) fn build(hidden: &[usize], info: &DataInfo, layout: &mut Layout) -> B
         width = next;
     }
     let last = Linear::new(layout, &format!("fc{}", hidden.len() + 1), width, classes);
-    Ok(Box::new(Mlp { inputs, hidden: layers, last }))
+    let widths = [&[inputs], hidden, &[classes]].concat();
+    let weights: usize = widths.windows(2).map(|pair| pair[0] * pair[1]).sum();
+    let shard = if weights <= FEW_WEIGHTS { LARGE_SHARD } else { SHARD };
+    Ok(Box::new(Mlp { inputs, shard, hidden: layers, last }))
 }
 
 impl Network for Mlp {
@@ -47,5 +56,9 @@ impl Network for Mlp {
             x = layer.forward_relu(params, &x)?;
         }
         self.last.forward(params, &x)
+    }
+
+    fn shard(&self) -> usize {
+        self.shard
     }
 }

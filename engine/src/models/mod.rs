@@ -21,6 +21,9 @@ use prompted::Prompt;
 use spec::ModelSpec;
 use std::sync::Arc;
 
+/// Most examples of a shard, unless a network has a number of its own.
+const SHARD: usize = 25;
+
 /// A network without its weights.
 pub(super) trait Network: Send + Sync + std::fmt::Debug {
     /// Logits of one shard: one row of `classes` per prediction, whatever the leading dimensions.
@@ -29,7 +32,7 @@ pub(super) trait Network: Send + Sync + std::fmt::Debug {
     /// How many examples a shard may have. Fewer give more threads work, more make the matrix products
     /// of small networks larger. Part of the result's definition: changing it changes last bits.
     fn shard(&self) -> usize {
-        25
+        SHARD
     }
 
     /// Takes a visual prompt, if its inputs are images.
