@@ -79,8 +79,12 @@ impl Pixels {
         let tables = tables(normalisation);
         let poses = self.poses(rows.len(), augment);
         let mut dense = vec![0.0; rows.len() * self.len()];
-        for ((&row, pose), out) in rows.iter().zip(poses).zip(dense.chunks_exact_mut(self.len())) {
-            self.place(&pixels[row * self.len()..][..self.len()], &tables, pose, out);
+        // Gathered first: a copy overlaps its cache misses, lookups in a table do not.
+        let images: Vec<&[u8]> = rows.iter().map(|row| &pixels[row * self.len()..][..self.len()]).collect();
+        let images = images.concat();
+        let images = images.chunks_exact(self.len()).zip(poses);
+        for ((image, pose), out) in images.zip(dense.chunks_exact_mut(self.len())) {
+            self.place(image, &tables, pose, out);
         }
         dense
     }

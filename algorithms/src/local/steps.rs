@@ -42,8 +42,8 @@ impl<S: Scalar> LocalSteps<S> {
     /// # Panics
     /// If a vector of the plan has another length than the model.
     pub fn new(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>) -> Self {
-        let zeros = || vec![S::ZERO; model.len()];
-        Self::within(model, plan, size, [zeros(), zeros()])
+        let optimizer = LocalOptimizer::new(model, plan, size);
+        Self { w: optimizer.start.to_vec(), grad: vec![S::ZERO; model.len()], optimizer }
     }
 }
 
