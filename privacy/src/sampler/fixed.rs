@@ -1,5 +1,7 @@
 //! Numbers in [0, 1) with 384 binary digits, and e^{−x} of a rational x with a known error.
 
+use std::sync::LazyLock;
+
 const LIMBS: usize = 6;
 
 /// Value: Σ limb_i · 2^{−64(i+1)}. All operations round down.
@@ -112,16 +114,16 @@ impl Fixed {
     /// The alternating series at x/2¹⁶ has an error below 2⁻³⁸⁰, which sixteen squarings multiply by at
     /// most 2¹⁷; products by powers of e^{−1} add a few units of the last place.
     pub(super) fn exp_negative(whole: u32, part: Self) -> Self {
+        static INVERSE_E: LazyLock<Fixed> = LazyLock::new(|| series(Fixed::ALMOST_ONE));
         let fraction = series(part);
         if whole == 0 {
             return fraction;
         }
-        let one = series(Self::ALMOST_ONE);
         let mut power = Self::ALMOST_ONE;
         for bit in (0..10).rev() {
             power = power.mul(power);
             if whole >> bit & 1 == 1 {
-                power = power.mul(one);
+                power = power.mul(*INVERSE_E);
             }
         }
         power.mul(fraction)
