@@ -5,7 +5,10 @@ use crate::{
     by_class::{Class, by_class},
     exit::{Code, Failure},
     output,
-    simulate::clients::{TUNED, UNSEEN, UNSEEN_TUNED},
+    simulate::{
+        clients::{TUNED, UNSEEN, UNSEEN_TUNED},
+        is_unfinished,
+    },
 };
 use ::worker::rules::{digest, peer_digest};
 use proto::{
@@ -24,6 +27,8 @@ use std::{
 const DEPTH: usize = 4;
 /// Most classes that are looked at one by one.
 const CLASSES: usize = 20;
+/// Most unfinished simulations that are named.
+const NAMED: usize = 5;
 
 /// A run that wrote its metrics.
 #[derive(Debug, Clone)]
@@ -107,25 +112,54 @@ struct Round {
     seconds: f64,
 }
 
-/// Every run in the folders, in the order of the folders' names.
+/// Content of the folders that are compared.
+#[derive(Debug, Default)]
+struct Found {
+    runs: Vec<Run>,
+    /// Folders of simulations that have begun and not ended.
+    unfinished: Vec<PathBuf>,
+}
+
+/// Every finished run in the folders, in the order of the folders' names. Says which simulations are left out.
 pub(super) fn runs(folders: &[PathBuf]) -> Result<Vec<Run>, Failure> {
-    let mut found = Vec::new();
-    for folder in folders {
-        let before = found.len();
+    let mut found = Found::default();
+    let searched = folders.iter().try_for_each(|folder| {
+        let before = found.runs.len();
         search(folder, DEPTH, &mut found)?;
-        if found.len() == before {
+        if found.runs.len() == before {
             let text = format!("{}: no finished run in it (metrics.jsonl and run.toml)", folder.display());
             return Err(Failure::new(Code::NotFound, text));
         }
+        Ok(())
+    });
+    if !found.unfinished.is_empty() {
+        output::note(left_out(&found.unfinished));
     }
-    Ok(found)
+    searched.map(|()| found.runs)
 }
 
-fn search(folder: &Path, depth: usize, found: &mut Vec<Run>) -> Result<(), Failure> {
+/// Note on simulations that are not finished.
+fn left_out(unfinished: &[PathBuf]) -> String {
+    let mut names: Vec<String> =
+        unfinished.iter().take(NAMED).map(|folder| folder.display().to_string()).collect();
+    if unfinished.len() > NAMED {
+        names.push(format!("and {} more", unfinished.len() - NAMED));
+    }
+    format!(
+        "unfinished simulations, left out (repeat their `starling simulate` to finish them):\n  {}",
+        names.join("\n  ")
+    )
+}
+
+fn search(folder: &Path, depth: usize, found: &mut Found) -> Result<(), Failure> {
     let cannot =
         |error: std::io::Error| Failure::new(Code::NotFound, format!("{}: {error}", folder.display()));
+    if is_unfinished(folder) {
+        found.unfinished.push(folder.to_owned());
+        return Ok(());
+    }
     if folder.join("metrics.jsonl").is_file() && folder.join("run.toml").is_file() {
-        found.push(read(folder)?);
+        found.runs.push(read(folder)?);
         return Ok(());
     }
     let mut inner = Vec::new();

@@ -16,6 +16,7 @@ mod sweep;
 mod turns;
 
 pub(crate) use data::{DataArg, Library};
+pub(crate) use point::is_unfinished;
 
 use crate::{
     compare,

@@ -1,9 +1,6 @@
 //! A point without a coordinator: simulated peers, and what they leave behind.
 
-use super::{
-    point::{SUMMARY, failure},
-    sweep::Point,
-};
+use super::{point::failure, sweep::Point};
 use crate::{exit::Failure, output, plot, process, progress::Board, table};
 use proto::event::{Metrics, RunEvent};
 use serde_json::{Value, json};
@@ -13,7 +10,7 @@ use simulation::{
 };
 use std::time::Instant;
 
-/// Runs a point without a coordinator; gives its summary.
+/// Runs a point without a coordinator and writes its results; gives its summary.
 pub(super) fn run(point: &Point, setup: &Setup, quiet: bool) -> Result<Value, Failure> {
     let began = Instant::now();
     let mut board = Board::new(setup.spec.rounds, 0, !quiet);
@@ -53,7 +50,7 @@ fn results(
     let judged = outcome.lines.iter().rev().find(|line| line.metrics.eval_accuracy.is_some());
     let of = |value: fn(&Line) -> Option<f64>| judged.and_then(value);
     let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
-    let summary = json!({
+    Ok(json!({
         "point": point.name, "name": point.spec.name, "algorithm": point.spec.algorithm.label(),
         "topology": outcome.topology, "clients": setup.clients, "seed": point.spec.seed, "rounds": metrics.len(),
         "accuracy": of(|line| line.metrics.eval_accuracy), "best_accuracy": accuracies().reduce(f64::max),
@@ -66,9 +63,7 @@ fn results(
         "parameters": outcome.parameters, "model_digest": outcome.digest, "seconds": seconds, "resumed": resumed,
         "peak_bytes": process::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
         "metrics_file": path("metrics.jsonl"), "plot_file": plot.map(|_| path("plot.svg")),
-    });
-    output::write_file(&path(SUMMARY), true, &[format!("{summary:#}\n").as_bytes()])?;
-    Ok(summary)
+    }))
 }
 
 /// Summary for people.

@@ -63,6 +63,11 @@ const POINT: &str = "point.json";
 /// Written last: the point is finished.
 pub(super) const SUMMARY: &str = "summary.json";
 
+/// Whether a simulation has begun in this folder, and has not written all its results.
+pub(crate) fn is_unfinished(folder: &Path) -> bool {
+    folder.join(POINT).is_file() && !folder.join(SUMMARY).exists()
+}
+
 /// Runs a point, or what is missing of it; gives its summary.
 pub(super) fn run(point: &Point, folder: &Path, examples: Examples, how: &How) -> Result<Value, Failure> {
     let Examples { train, test, clients, digest, own, answers } = examples;
@@ -93,6 +98,8 @@ pub(super) fn run(point: &Point, folder: &Path, examples: Examples, how: &How) -
         identity["division"] = json!(digest);
     }
     if let Some(summary) = claim(folder, &identity)? {
+        // A kill after the summary leaves the state.
+        remove_state(folder);
         return Ok(summary);
     }
     // A failure is harmless: nobody reads half-written files.
@@ -114,16 +121,30 @@ pub(super) fn run(point: &Point, folder: &Path, examples: Examples, how: &How) -
         own: own.clone(),
         answers: answers.map(|respondent| respondent.answers),
     };
-    let began = Instant::now();
-    if point.spec.mode == Mode::Decentralised {
-        return peers::run(point, &setup, how.quiet);
-    }
-    let (outcome, resumed) = train_it(&setup, point, how.quiet).inspect_err(|_| release(folder))?;
-    let seconds = began.elapsed().as_secs_f64();
-    let mut summary = results(point, folder, &outcome, seconds, resumed)?;
-    summary["clients"] = json!(clients);
-    summary["by_class"] = json!(classes(&outcome, &names));
+    let summary = match point.spec.mode {
+        Mode::Decentralised => peers::run(point, &setup, how.quiet)?,
+        Mode::Federated => with_coordinator(point, &setup, &names, how.quiet)?,
+    };
     output::write_file(&folder.join(SUMMARY), true, &[format!("{summary:#}\n").as_bytes()])?;
+    remove_state(folder);
+    Ok(summary)
+}
+
+/// Removes the state of a point, which is finished whether or not that works.
+fn remove_state(folder: &Path) {
+    if let Err(error) = training::remove_state(folder) {
+        output::note(format!("{error}; the simulation is finished, and that folder may be deleted"));
+    }
+}
+
+/// Runs a point with a coordinator and writes its results; gives its summary. `names`: those of the classes.
+fn with_coordinator(point: &Point, setup: &Setup, names: &[String], quiet: bool) -> Result<Value, Failure> {
+    let began = Instant::now();
+    let (outcome, resumed) = train_it(setup, point, quiet).inspect_err(|_| release(&setup.folder))?;
+    let seconds = began.elapsed().as_secs_f64();
+    let mut summary = results(point, &setup.folder, &outcome, seconds, resumed)?;
+    summary["clients"] = json!(setup.clients);
+    summary["by_class"] = json!(classes(&outcome, names));
     Ok(summary)
 }
 

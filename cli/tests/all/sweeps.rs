@@ -174,3 +174,52 @@ fn a_table_has_the_labels_as_they_were_typed() {
     let labels: Vec<&str> = rows.iter().map(|row| row["label"].as_str().unwrap()).collect();
     assert_eq!(labels, ["FedAvg", "Ours (μ = 0.1)"]);
 }
+
+#[test]
+fn a_simulation_whose_results_could_not_be_written_goes_on_from_its_checkpoint() {
+    for settings in [
+        "",
+        "mode = 'decentralised'\nalgorithm = { kind = 'dfedavg' }\ntopology = { kind = 'ring', nodes = 3 }",
+    ] {
+        let folder = prepare(&format!(
+            "name = 'digits'\nrounds = 3\nmodel = {{ kind = 'linear' }}\nsimulation = {{ clients = 3 }}\n\
+             data = {{ name = 'digits', partition = {{ kind = 'iid' }} }}\n{settings}"
+        ));
+        let path = folder.path();
+        let simulate = "simulate run.toml --examples 30 --checkpoint 0 --json --out";
+        let whole = json(&starling(path, &format!("{simulate} whole")));
+        let obstacle = path.join("blocked/model.safetensors");
+        std::fs::create_dir_all(&obstacle).unwrap();
+        std::fs::copy(path.join("whole/point.json"), path.join("blocked/point.json")).unwrap();
+        assert_eq!(starling(path, &format!("{simulate} blocked")).status.code(), Some(73), "{settings}");
+
+        std::fs::remove_dir(obstacle).unwrap();
+        let resumed = json(&starling(path, &format!("{simulate} blocked")));
+        assert!(resumed[0]["resumed"].as_u64().unwrap() > 0, "{settings}");
+        assert_eq!(digests(&resumed), digests(&whole), "{settings}");
+        assert!(!path.join("blocked/state").exists(), "{settings}");
+    }
+}
+
+#[test]
+fn a_comparison_names_the_points_that_it_leaves_out() {
+    let folder = prepare(&RUN.replace("rounds = 6", "rounds = 1"));
+    let path = folder.path();
+    json(&starling(path, "simulate run.toml --examples 100 --out out --json"));
+    let said = || String::from_utf8(starling(path, "compare out").stderr).unwrap();
+    assert!(!said().contains("left out"));
+
+    for point in [
+        "fedavg,seed=0",
+        "fedavg,seed=1",
+        "fedavg,seed=2",
+        "scaffold,seed=0",
+        "scaffold,seed=1",
+        "scaffold,seed=2",
+    ] {
+        std::fs::remove_file(path.join(format!("out/algorithm={point}/summary.json"))).unwrap();
+    }
+    let said = said();
+    assert!(said.contains("left out") && said.contains("out/algorithm=fedavg,seed=0\n"), "{said}");
+    assert!(said.contains("and 1 more") && !said.contains("seed=3"), "{said}");
+}

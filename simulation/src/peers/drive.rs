@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     snapshot::{self, Pace},
-    training::{Metrics, STATE, Setup, SimulationError, clear},
+    training::{Metrics, STATE, Setup, SimulationError},
 };
 use engine::save_safetensors;
 use gossip::machine::{Action, Body, Content, Envelope, Event, Verdict};
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const FILE: &str = "peers";
 
 /// Runs a simulation of peers to its end, from where it was interrupted; `watch` hears of the rounds that were
-/// done before, and of each round.
+/// done before, and of each round. Its state stays until [`remove_state`](crate::training::remove_state).
 ///
 /// # Errors
 /// If it cannot be set up, a file fails, training fails, or it is told to stop; what was kept stays.
@@ -52,9 +52,7 @@ pub fn run(setup: &Setup, watch: &mut dyn FnMut(Notice<'_>)) -> Result<Outcome, 
         run,
         pace: Pace::new(setup.checkpoint),
     };
-    let outcome = drive.go(rounds > 0)?.outcome(serde_json::to_value(&report).unwrap_or_default())?;
-    clear(&setup.folder)?;
-    Ok(outcome)
+    drive.go(rounds > 0)?.outcome(serde_json::to_value(&report).unwrap_or_default())
 }
 
 /// Virtual time, and the work that ends at a later one.

@@ -46,11 +46,12 @@ pub use error::SimulationError;
 pub use line::Line;
 pub use own::{OwnModel, OwnModels};
 pub use round::{Start, run, run_from};
+pub use server::remove_state;
 pub use shares::Shares;
 pub use stop::Stop;
 
 pub(crate) use metrics_file::Metrics;
-pub(crate) use server::{STATE, clear};
+pub(crate) use server::STATE;
 
 use crate::evaluation::{Calibration, Confusion, Spread};
 use data::Dataset;

@@ -13,7 +13,7 @@ use super::{
     client_index, client_name,
     client_thread::{Order, Report, SimulationContext},
     job_queue::JobQueue,
-    server::{Opened, Server, clear},
+    server::{Opened, Server, remove_state},
 };
 use crate::snapshot::Pace;
 use agenda::{Agenda, Awaited};
@@ -35,7 +35,9 @@ use worker::message::decline_reason;
 /// # Errors
 /// If it cannot be set up, a file fails, or the run fails; what was committed stays.
 pub fn run(setup: &Setup, watch: &mut dyn FnMut(Notice<'_>)) -> Result<Outcome, SimulationError> {
-    run_from(setup, Start::default(), watch)
+    let outcome = run_from(setup, Start::default(), watch)?;
+    remove_state(&setup.folder)?;
+    Ok(outcome)
 }
 
 /// Exceptions from what a set-up begins with.
@@ -49,7 +51,8 @@ pub struct Start<'a> {
     pub server_step: Option<&'a dyn ServerStep>,
 }
 
-/// Runs a simulation as [`run`] does, with another start.
+/// Runs a simulation as [`run`] does, with another start. Its state stays until [`remove_state`], so that a simulation
+/// whose results cannot be stored goes on from its last checkpoint.
 ///
 /// # Errors
 /// Those of [`run`].
@@ -92,16 +95,13 @@ pub fn run_from(
         privacy_plan: opened.privacy_plan.clone(),
         secrets: &opened.secrets,
     };
-    let outcome = thread::scope(|scope| {
+    thread::scope(|scope| {
         let _closing = Closing(&queue);
         for _ in 0..threads {
             scope.spawn(|| context.serve());
         }
         Drive::new(server, &queue, watch, Pace::new(setup.checkpoint), absent).go(paused)
-    })?;
-    drop(opened);
-    clear(&setup.folder)?;
-    Ok(outcome)
+    })
 }
 
 /// Closes the queue, however the loop ends, so that the client threads end.

@@ -134,7 +134,7 @@ impl Opened {
         let made = ShareMaker::of(&Arc::new(spec.clone()), algorithm.as_ref(), model.parameters());
         let maker = made.map_err(|error| wrong(error.to_string()))?;
         if spec.asynchronous.is_some() && paused.is_none() {
-            clear(&setup.folder)?;
+            remove_state(&setup.folder)?;
         }
         let folder = setup.folder.join(STATE);
         std::fs::create_dir_all(&folder).map_err(|error| SimulationError::file(&folder, error))?;
@@ -402,8 +402,11 @@ impl Server<'_> {
     }
 }
 
-/// Removes what was in the making.
-pub(crate) fn clear(folder: &std::path::Path) -> Result<(), SimulationError> {
+/// Removes the state from which a simulation in this folder would go on.
+///
+/// # Errors
+/// If it cannot be removed.
+pub fn remove_state(folder: &std::path::Path) -> Result<(), SimulationError> {
     let state: PathBuf = folder.join(STATE);
     files::remove_folder(&state).map_err(|error| SimulationError::file(state, error))
 }
