@@ -41,11 +41,14 @@ deadline_s = 120
 [evaluation]
 every = 0'
 
-ask() { compose exec -T coordinator starling "$@"; }
-container() { compose ps -q "$1" | head -n 1; }
+# Without compose, whose start costs more than the question.
+container() {
+  docker ps --quiet --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" --filter "label=com.docker.compose.service=$1" | head -n 1
+}
+ask() { docker exec -i "$(container coordinator)" timeout "$patience" starling "$@"; }
 net() { docker inspect -f '{{range $name, $_ := .NetworkSettings.Networks}}{{$name}}{{end}}' "$1"; }
 # Not `docker kill`: after that Docker does not start the container again.
-crash() { kill -9 "$(docker inspect -f '{{.State.Pid}}' "$1")"; }
+crash() { kill -9 "$(docker inspect -f '{{if .State.Pid}}{{.State.Pid}}{{end}}' "$1")"; }
 # A field of a run.
 field() { ask run list --json 2> /dev/null | python3 -c 'import json, sys; print(*(r[sys.argv[2]] for r in map(json.loads, sys.stdin) if r["id"] == sys.argv[1]))' "$@"; }
 told() { printf '%-24s %3s s  %s  %s\n' "$@"; }
@@ -72,7 +75,9 @@ for what in nothing coordinator_dies everybody_dies worker_restarts worker_is_cu
   # On the way: after some rounds, and before the last.
   until [ "$(field "$id" committed)" -gt 2 ] 2> /dev/null || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.2; done
   at=$(field "$id" committed); "$what"
-  until line=$(ask run list 2> /dev/null | grep "^$id " | grep -E 'finished|failed') || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.5; done
+  until line=$(ask run list 2> /dev/null | grep "^$id " | grep -E 'finished|failed') || [ $((SECONDS - began)) -gt "$patience" ]; do
+    ask run watch "$id" > /dev/null 2>&1 || sleep 0.5
+  done
   digest=$(field "$id" model_digest)
   : "${want:=$digest}"
   if [ "${at:-0}" -gt 2 ] && [ "$at" -lt 60 ] && [ -n "$digest" ] && [ "$digest" = "$want" ] && [[ $line == *finished* ]]; then verdict=ok; else verdict=FAILED failed=$((failed + 1)); fi

@@ -10,7 +10,8 @@ trap '"${compose[@]}" down -v --timeout 15 > /dev/null 2>&1; rm -rf "$dir"' EXIT
 cp docker-compose.yml peer.toml run.toml "$dir" && cd "$dir" || exit 2
 sed -i 's/^rounds = .*/rounds = 40/' run.toml
 sed -i 's/^train = .*/train = 16000/' peer.toml
-ask() { "${compose[@]}" exec -T observer starling peer "$@"; }
+# Without compose, whose start costs more than the question.
+ask() { docker exec "$observer" starling peer "$@"; }
 # Peers of which a condition on `p` is true, of what the observer sees.
 peers() { ask observe --once --json 2> /dev/null | python3 -c 'import json, sys; print(sum(eval(sys.argv[1]) for p in json.loads(sys.stdin.readline() or "{}").get("peers", [])))' "$1"; }
 # Waits until a condition on `p` is true of all four peers, or the test has taken ten minutes.
@@ -18,10 +19,11 @@ all() { until [ "$(peers "$1")" = 4 ] || [ "$SECONDS" -gt 600 ]; do sleep 0.5; d
 
 docker image inspect starling > /dev/null || exit 2
 "${compose[@]}" up -d --no-build > /dev/null 2>&1 || { echo "compose up failed"; "${compose[@]}" logs --tail 20; exit 2; }
+observer=$("${compose[@]}" ps -q observer)
 all 'p["round"] > 2'
 [ "$(peers 'p["phase"] == "finished"')" = 0 ] || { echo "FAILED: peers had finished before one could be killed"; exit 1; }
 victim=$("${compose[@]}" ps -q peer | head -n 1)
-kill -9 "$(docker inspect -f '{{.State.Pid}}' "$victim")"
+kill -9 "$(docker inspect -f '{{if .State.Pid}}{{.State.Pid}}{{end}}' "$victim")"
 all 'p["phase"] == "finished"'
 ask observe --once
 docker inspect -f 'the peer that was killed: {{.State.Status}}, started again {{.RestartCount}} time' "$victim"
