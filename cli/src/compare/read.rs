@@ -125,9 +125,12 @@ pub(super) fn runs(folders: &[PathBuf]) -> Result<Vec<Run>, Failure> {
     let mut found = Found::default();
     let searched = folders.iter().try_for_each(|folder| {
         let before = found.runs.len();
+        let unfinished = found.unfinished.len();
         search(folder, DEPTH, &mut found)?;
         if found.runs.len() == before {
-            let text = format!("{}: no finished run in it (metrics.jsonl and run.toml)", folder.display());
+            let expected =
+                if found.unfinished.len() == unfinished { " (metrics.jsonl and run.toml)" } else { "" };
+            let text = format!("{}: no finished run in it{expected}", folder.display());
             return Err(Failure::new(Code::NotFound, text));
         }
         Ok(())
@@ -146,7 +149,7 @@ fn left_out(unfinished: &[PathBuf]) -> String {
         names.push(format!("and {} more", unfinished.len() - NAMED));
     }
     format!(
-        "unfinished simulations, left out (repeat their `starling simulate` to finish them):\n  {}",
+        "unfinished simulations, left out (repeat their `starling simulate` to finish them; its `--list` also shows those that have not begun):\n  {}",
         names.join("\n  ")
     )
 }

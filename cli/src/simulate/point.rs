@@ -65,7 +65,7 @@ pub(super) const SUMMARY: &str = "summary.json";
 
 /// Whether a simulation has begun in this folder, and has not written all its results.
 pub(crate) fn is_unfinished(folder: &Path) -> bool {
-    folder.join(POINT).is_file() && !folder.join(SUMMARY).exists()
+    folder.join(POINT).is_file() && !folder.join(SUMMARY).is_file()
 }
 
 /// Runs a point, or what is missing of it; gives its summary.
