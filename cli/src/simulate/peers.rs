@@ -22,7 +22,7 @@ pub(super) fn run(point: &Point, setup: &Setup, quiet: bool) -> Result<Value, Fa
         }
         Notice::Round(line) => board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() }),
     };
-    let done = peers::run(setup, &mut watch);
+    let done = peers::run_keeping_state(setup, &mut watch);
     board.finish();
     let outcome = done.map_err(|error| failure(&error))?;
     results(point, setup, &outcome, began.elapsed().as_secs_f64(), resumed)

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     snapshot::{self, Pace},
-    training::{Metrics, STATE, Setup, SimulationError},
+    training::{Metrics, STATE, Setup, SimulationError, remove_state},
 };
 use engine::save_safetensors;
 use gossip::machine::{Action, Body, Content, Envelope, Event, Verdict};
@@ -20,11 +20,24 @@ use std::collections::{BTreeMap, BTreeSet};
 const FILE: &str = "peers";
 
 /// Runs a simulation of peers to its end, from where it was interrupted; `watch` hears of the rounds that were
-/// done before, and of each round. Its state stays until [`remove_state`](crate::training::remove_state).
+/// done before, and of each round.
 ///
 /// # Errors
 /// If it cannot be set up, a file fails, training fails, or it is told to stop; what was kept stays.
 pub fn run(setup: &Setup, watch: &mut dyn FnMut(Notice<'_>)) -> Result<Outcome, SimulationError> {
+    let outcome = run_keeping_state(setup, watch)?;
+    remove_state(&setup.folder)?;
+    Ok(outcome)
+}
+
+/// Runs a simulation as [`run`] does, but its state stays until [`remove_state`].
+///
+/// # Errors
+/// Those of [`run`].
+pub fn run_keeping_state(
+    setup: &Setup,
+    watch: &mut dyn FnMut(Notice<'_>),
+) -> Result<Outcome, SimulationError> {
     let state = setup.folder.join(STATE);
     std::fs::create_dir_all(&state).map_err(|error| SimulationError::file(&state, error))?;
     let mut fleet = Fleet::new(setup)?;

@@ -16,7 +16,7 @@ mod fleet;
 mod line;
 mod round_log;
 
-pub use drive::run;
+pub use drive::{run, run_keeping_state};
 pub use line::Line;
 
 use proto::digest::Digest;
