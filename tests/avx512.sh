@@ -1,5 +1,5 @@
 #!/bin/bash
-# The tests of all code for AVX-512, on a processor without it: Linux in the emulator Bochs, as a Skylake-X. Says nothing
+# The tests of the kernels for AVX-512, on a processor without it: Linux in the emulator Bochs, as a Skylake-X. Says nothing
 # about speed.
 #
 # Needs x86-64, python3, a Linux kernel (KERNEL, else the last in /boot; Debian: linux-image-cloud-amd64) and Debian's bochs
@@ -10,12 +10,12 @@ missing() {
   echo "tests/avx512.sh: $1 is missing; install the packages listed at the top of this script" >&2
   exit 2
 }
-# A crate and the filters of its unit tests.
+# A crate and the filters of its unit tests. Other layers take too long, and Bochs 2.7 refuses a gather in the attention.
 suites=(
   "keystream"
   "algorithms fold:: local:: vectors::"
   "privacy grid:: every_machine"
-  "engine late:: ops::"
+  "engine ops::activation:: ops::gemm::"
 )
 kernels=(/boot/vmlinuz-*)
 kernel=${KERNEL:-${kernels[-1]}}
