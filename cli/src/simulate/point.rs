@@ -63,7 +63,7 @@ const POINT: &str = "point.json";
 /// Written last: the point is finished.
 pub(super) const SUMMARY: &str = "summary.json";
 
-/// Whether a simulation has begun in this folder, and has not written all its results.
+/// Tells whether a simulation has begun in this folder, and has not written all its results.
 pub(crate) fn is_unfinished(folder: &Path) -> bool {
     folder.join(POINT).is_file() && !folder.join(SUMMARY).is_file()
 }

@@ -405,7 +405,7 @@ impl Server<'_> {
 /// Removes the state from which a simulation in this folder would go on.
 ///
 /// # Errors
-/// If it cannot be removed.
+/// Fails if the folder of the state cannot be removed.
 pub fn remove_state(folder: &std::path::Path) -> Result<(), SimulationError> {
     let state: PathBuf = folder.join(STATE);
     files::remove_folder(&state).map_err(|error| SimulationError::file(state, error))

@@ -30,7 +30,7 @@ pub(crate) struct SparseProduct<'a> {
     left: &'a [f32],
     right: &'a [f32],
     columns: usize,
-    /// For each row of the result, a bit for each coefficient that is not zero.
+    /// Mask of each row of the result: a bit for each coefficient that is not zero.
     terms: Vec<u64>,
 }
 
@@ -56,7 +56,7 @@ impl<'a> SparseProduct<'a> {
     /// since zero times infinity is no number.
     ///
     /// # Panics
-    /// If the factors differ in depth.
+    /// Panics if the factors differ in depth.
     pub(crate) fn new(left: &'a [f32], right: &'a [f32], [rows, columns]: [usize; 2]) -> Option<Self> {
         assert_eq!(left.len() * columns, right.len() * rows, "the factors differ in depth");
         if left.is_empty() || columns < WIDEST || right.len() > DEEPEST * columns {
@@ -100,7 +100,7 @@ impl<'a> SparseProduct<'a> {
     }
 }
 
-/// For each column of a matrix, a bit for each row in which it is not zero.
+/// Makes a mask of each column of a matrix: a bit for each row in which it is not zero.
 fn nonzeros(matrix: &[f32], columns: usize) -> Vec<u64> {
     let mut all = vec![0; columns];
     vectorised(
