@@ -10,12 +10,12 @@ missing() {
   echo "tests/avx512.sh: $1 is missing; install the packages listed at the top of this script" >&2
   exit 2
 }
-# A crate and the filters of its unit tests. Other layers take too long, and Bochs 2.7 refuses a gather in the attention.
+# A crate and the filters of its unit tests. Other layers take too long.
 suites=(
   "keystream"
   "algorithms fold:: local:: vectors::"
   "privacy grid:: every_machine"
-  "engine ops::activation:: ops::gemm::"
+  "engine ops::activation:: ops::attention:: ops::gemm::"
 )
 kernels=(/boot/vmlinuz-*)
 kernel=${KERNEL:-${kernels[-1]}}

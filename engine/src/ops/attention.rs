@@ -2,16 +2,17 @@
 //!
 //! Scores lie with a row for each key and a column for each query, so that the softmax of many queries goes down the
 //! rows side by side. Products go block by block of positions and leave out the keys that come after a block's
-//! queries. That saves up to half of the work.
+//! queries. That saves up to half of the work. While a head is computed, the operands of the next are prefetched: in the
+//! backward pass they are in no cache, and to wait for them takes as long as to multiply them.
 
-use super::gemm::{Matrix, Target, product};
+use super::gemm::{Matrix, Target, Upcoming, product};
 use super::math;
 use crate::buffer::{Buffer, LINE};
 use crate::cuda;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
 use simd::vectorised;
-use std::hint::select_unpredictable;
+use std::hint::{black_box, select_unpredictable};
 use std::ops::Range;
 
 /// Most blocks of a sequence. Part of the result's definition, so the processor has no say in it.
@@ -67,14 +68,19 @@ impl Sizes {
         (0..self.length).step_by(size).map(move |first| first..self.length.min(first + size))
     }
 
+    /// Goes through the blocks, and prefetches the rows of each in operands that come later.
+    fn blocks_prefetching(self, upcoming: &[Upcoming]) -> impl Iterator<Item = Range<usize>> {
+        self.blocks().inspect(|block| upcoming.iter().for_each(|operand| operand.prefetch(block.clone())))
+    }
+
     /// The first of each `LINE` queries, and the keys that their block sees.
     fn lines(self) -> impl Iterator<Item = (usize, usize)> {
         self.blocks().flat_map(|block| block.clone().step_by(LINE).map(move |first| (first, block.end)))
     }
 
     /// `scores = keys · queriesᵀ`, where keys do not come after the block of their queries.
-    fn score(self, scores: &mut [f32], keys: Head<'_>, queries: Head<'_>) {
-        for block in self.blocks() {
+    fn score(self, scores: &mut [f32], keys: Head<'_>, queries: Head<'_>, upcoming: &[Upcoming]) {
+        for block in self.blocks_prefetching(upcoming) {
             let target = Target::replace(&mut scores[block.start..], self.stride());
             let queries = Matrix::columns(queries.from(block.start), queries.stride);
             product(
@@ -87,8 +93,15 @@ impl Sizes {
     }
 
     /// Writes for each query the sum of the keys' `values`, each times its weight.
-    fn mix_keys(self, to: &mut [f32], stride: usize, weights: &[f32], values: Head<'_>) {
-        for block in self.blocks() {
+    fn mix_keys(
+        self,
+        to: &mut [f32],
+        stride: usize,
+        weights: &[f32],
+        values: Head<'_>,
+        upcoming: &[Upcoming],
+    ) {
+        for block in self.blocks_prefetching(upcoming) {
             let target = Target::replace(&mut to[block.start * stride..], stride);
             let weights = Matrix::columns(&weights[block.start..], self.stride());
             product(
@@ -101,8 +114,15 @@ impl Sizes {
     }
 
     /// Writes for each key the sum of the queries' `values`, each times its weight.
-    fn mix_queries(self, to: &mut [f32], stride: usize, weights: &[f32], values: Head<'_>) {
-        for block in self.blocks() {
+    fn mix_queries(
+        self,
+        to: &mut [f32],
+        stride: usize,
+        weights: &[f32],
+        values: Head<'_>,
+        upcoming: &[Upcoming],
+    ) {
+        for block in self.blocks_prefetching(upcoming) {
             let target = Target::replace(&mut to[block.start * stride..], stride);
             let weights = Matrix::rows(&weights[block.start * (self.stride() + 1)..], self.stride());
             let values = Matrix::rows(values.from(block.start), values.stride);
@@ -113,6 +133,21 @@ impl Sizes {
     /// Offsets of a head's queries, keys and values in a position's row.
     fn offsets(self, head: usize) -> [usize; 3] {
         [0, 1, 2].map(|part| part * self.width + head * self.head)
+    }
+
+    /// Columns of the head after this one in each of the `PARTS` of a sequence's rows. After the last head comes the
+    /// first of the next sequence.
+    fn next_head<const PARTS: usize>(self, sequence: &[f32], head: usize) -> [Upcoming; PARTS] {
+        let after = (head + 1) * self.head;
+        let start = if after < self.width { after } else { sequence.len() };
+        std::array::from_fn(|part| {
+            Upcoming::new(sequence, start + part * self.width, PARTS * self.width, self.head)
+        })
+    }
+
+    /// Scores of the head after the one that has these.
+    fn next_scores(self, scores: &[f32]) -> Upcoming {
+        Upcoming::new(scores, scores.len(), self.stride(), self.length)
     }
 }
 
@@ -156,13 +191,23 @@ fn down(lines: &[ScoreLanes], start: f32, f: impl Fn(f32, f32) -> f32) -> ScoreL
     folded
 }
 
+/// Table with a 1 where the key of a row comes after the query of a column. Comparing the indices in two loops
+/// would compile to gathers and scatters for AVX-512.
+static IS_LATER: [[u32; LINE]; LINE] = {
+    let mut table = [[0; LINE]; LINE];
+    let mut at = 0;
+    while at < LINE * LINE {
+        table[at / LINE][at % LINE] = (at / LINE > at % LINE) as u32;
+        at += 1;
+    }
+    table
+};
+
 /// Overwrites the scores of keys that come after their query, in lines whose first key is the first query.
 #[inline(always)]
 fn hide_later_keys(lines: &mut [ScoreLanes], by: f32) {
-    for (key, line) in lines.iter_mut().enumerate() {
-        for (query, score) in line.iter_mut().enumerate() {
-            *score = select_unpredictable((query as u32) < key as u32, by, *score);
-        }
+    for (score, &is_later) in lines.as_flattened_mut().iter_mut().zip(IS_LATER.as_flattened()) {
+        *score = select_unpredictable(is_later != 0, by, *score);
     }
 }
 
@@ -179,7 +224,8 @@ fn causal_softmax(scores: &mut [f32], s: Sizes, room: &mut [f32]) {
         }
         hide_later_keys(&mut lines[first..], f32::NEG_INFINITY);
         let largest = down(lines, f32::NEG_INFINITY, |most, score| if score > most { score } else { most });
-        for to in lines.iter_mut() {
+        // `black_box` keeps the compiler from taking lanes of many lines at a time, with gathers and scatters.
+        for to in lines.iter_mut().map(black_box) {
             *to = across(*to, largest, |score, largest| (score - largest) * scale);
         }
         for score in lines.as_flattened_mut() {
@@ -241,12 +287,13 @@ impl Operation for Attention {
         for ((x, y), weights) in sequences.zip(weights.chunks_exact_mut(self.heads * s.scores())) {
             for (h, p) in weights.chunks_exact_mut(s.scores()).enumerate() {
                 let [queries, keys, values] = s.offsets(h).map(|at| Head { values: &x[at..], stride: row });
-                s.score(p, keys, queries);
+                let [next_y] = s.next_head(y, h);
+                s.score(p, keys, queries, &s.next_head::<3>(x, h));
                 vectorised(
                     #[inline(always)]
                     || causal_softmax(p, s, &mut room),
                 );
-                s.mix_keys(&mut y[h * s.head..], width, p, values);
+                s.mix_keys(&mut y[h * s.head..], width, p, values, &[next_y, s.next_scores(p)]);
             }
         }
         self.weights = weights;
@@ -266,15 +313,18 @@ impl Operation for Attention {
             for (h, p) in weights.chunks_exact(s.scores()).enumerate() {
                 let [q, k, v] = s.offsets(h);
                 let [queries, keys, values] = [q, k, v].map(|at| Head { values: &x[at..], stride: row });
+                let [next_q, next_k, next_v] = s.next_head(x, h);
+                let [next_dq, next_dk, next_dv] = s.next_head(dx, h);
+                let [next_dy] = s.next_head(dy, h);
                 let dy = Head { values: &dy[h * s.head..], stride: width };
-                s.mix_queries(&mut dx[v..], row, p, dy);
-                s.score(&mut slopes, values, dy);
+                s.mix_queries(&mut dx[v..], row, p, dy, &[s.next_scores(p), next_dv]);
+                s.score(&mut slopes, values, dy, &[next_v, next_dy]);
                 vectorised(
                     #[inline(always)]
                     || softmax_gradient(&mut slopes, p, s),
                 );
-                s.mix_keys(&mut dx[q..], row, &slopes, keys);
-                s.mix_queries(&mut dx[k..], row, &slopes, queries);
+                s.mix_keys(&mut dx[q..], row, &slopes, keys, &[next_k, next_dq]);
+                s.mix_queries(&mut dx[k..], row, &slopes, queries, &[next_q, next_dk]);
             }
         }
         Ok(vec![Some(Tensor::new(dx, x.shape()))])

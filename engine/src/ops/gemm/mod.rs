@@ -13,9 +13,11 @@ mod pack;
 mod sparse;
 mod tile;
 mod transpose;
+mod upcoming;
 mod vector;
 
 pub(crate) use sparse::SparseProduct;
+pub(crate) use upcoming::Upcoming;
 
 use crate::buffer::Buffer;
 use std::ops::Range;

@@ -6,7 +6,7 @@
 
 use super::pack::{self, packed_length, panels};
 use super::tile::{Kernel, Starts, Tile};
-use super::{DEPTH, Matrix, Target, multiply_plain};
+use super::{DEPTH, Matrix, Target, Upcoming, multiply_plain};
 use crate::buffer::Buffer;
 use std::ops::Range;
 
@@ -62,15 +62,15 @@ fn in_order(
         return;
     }
     c.check(m, n);
-    let mut product = Product { kernel, m, c, a, b, panel: Buffer::default() };
+    let mut product = Product { kernel, m, n, c, a, b, panel: Buffer::default() };
     match order {
-        Order::Rows => product.rows_first(n, k),
+        Order::Rows => product.rows_first(k),
         Order::Panels => {
             for (first, used, width) in panels(kernel, n) {
                 depths(k).for_each(|depth| product.panel(first, used, width, depth));
             }
         }
-        Order::Depth => product.depth_first(n, k),
+        Order::Depth => product.depth_first(k),
     }
 }
 
@@ -83,6 +83,7 @@ fn depths(k: usize) -> impl Iterator<Item = Range<usize>> {
 struct Product<'a> {
     kernel: Kernel,
     m: usize,
+    n: usize,
     c: Target<'a>,
     a: Matrix<'a>,
     b: Matrix<'a>,
@@ -102,8 +103,8 @@ struct Columns<'a> {
 
 impl Product<'_> {
     /// Goes through tiles of rows, then panels; for a depth of one pass.
-    fn rows_first(&mut self, n: usize, k: usize) {
-        let kernel = self.kernel;
+    fn rows_first(&mut self, k: usize) {
+        let Self { kernel, n, .. } = *self;
         let mut packed = Buffer::any(packed_length(kernel, k, n));
         pack::pack(kernel, self.b, 0..k, n, &mut packed);
         for rows in self.tiles() {
@@ -114,8 +115,8 @@ impl Product<'_> {
         }
     }
 
-    fn depth_first(&mut self, n: usize, k: usize) {
-        let Self { kernel, m, a, .. } = *self;
+    fn depth_first(&mut self, k: usize) {
+        let Self { kernel, m, n, a, .. } = *self;
         let mut packed = Buffer::any(packed_length(kernel, k.min(DEPTH), n));
         for depth in depths(k) {
             let packed = &mut packed[..packed_length(kernel, depth.len(), n)];
@@ -139,7 +140,16 @@ impl Product<'_> {
         let rest = Matrix { data: &b.data[first * b.column..], ..b };
         pack::pack(self.kernel, rest, depth.clone(), used, &mut panel[..depth.len() * width]);
         let columns = Columns { data: &panel, apart: None, first, used };
-        self.tiles().for_each(|rows| self.tile(rows, columns, depth.clone()));
+        // A factor that is stored by columns is read in one run, which the processor prefetches itself.
+        let has_next = b.column == 1 && first + width < self.n;
+        let next = has_next.then(|| Upcoming::new(b.data, first + width, b.row, width));
+        let rows_per_tile = depth.len().div_ceil(self.m.div_ceil(self.kernel.rows));
+        for (rows, top) in self.tiles().zip((depth.start..).step_by(rows_per_tile)) {
+            if let Some(next) = next {
+                next.prefetch(top..depth.end.min(top + rows_per_tile));
+            }
+            self.tile(rows, columns, depth.clone());
+        }
         self.panel = panel;
     }
 

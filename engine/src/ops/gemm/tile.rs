@@ -15,6 +15,11 @@ use std::sync::LazyLock;
 
 /// Steps along the depth by which the factors are prefetched, since they do not fit the nearest cache.
 const AHEAD: usize = 16;
+/// Steps between two advances of the rows' pointers. An advance at every step would be a quarter of all instructions,
+/// which shows where two threads share a core.
+const UNROLLED: usize = 4;
+/// Fewest rows of a tile that is unrolled: smaller ones are rare, and would only take time to compile.
+const UNROLLED_ROWS: usize = 5;
 
 /// Offsets of the rows of a tile's left factor.
 #[derive(Debug, Clone, Copy)]
@@ -151,7 +156,10 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
             Starts::At(offsets) => offsets.cast::<[usize; R]>().read(),
         };
         let mut right = t.right;
-        let apart = t.apart.unwrap_or_default();
+        let apart = if PACKED { N * V::LANES } else { t.apart.unwrap_or_default() };
+        // Distance of the steps in a left factor without gaps between them.
+        let dense_column = if ADJACENT { R } else { 1 };
+        let is_unrolled = N == 2 && R >= UNROLLED_ROWS && t.column == dense_column;
         // Rows of a large result lie far apart and in no cache; they come while the sums are formed.
         for r in 0..R {
             for line in 0..(N * V::LANES).div_ceil(LINE) {
@@ -160,27 +168,57 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
         }
         for s in 0..t.count {
             let mut left = t.left.add(*t.segments.add(s));
-            for _ in 0..t.run {
-                let b: [V; N] = std::array::from_fn(|v| V::load(right.add(v * V::LANES)));
+            let mut steps = t.run;
+            while is_unrolled && steps >= UNROLLED {
+                if ADJACENT {
+                    for line in 0..(UNROLLED * R).div_ceil(LINE) {
+                        prefetch(left.wrapping_add(AHEAD * R + line * LINE));
+                    }
+                }
+                for p in 0..UNROLLED {
+                    step::<V, R, N, ADJACENT, PACKED>(&mut sums, left.add(p * dense_column), &offsets, right);
+                    right = right.wrapping_add(apart);
+                }
+                left = left.wrapping_add(UNROLLED * dense_column);
+                steps -= UNROLLED;
+            }
+            for _ in 0..steps {
                 if ADJACENT {
                     prefetch(left.wrapping_add(AHEAD * t.column));
                 }
-                if PACKED {
-                    for line in 0..(N * V::LANES).div_ceil(LINE) {
-                        prefetch(right.wrapping_add(AHEAD * N * V::LANES + line * LINE));
-                    }
-                }
-                for r in 0..R {
-                    let a = V::splat(*left.add(if ADJACENT { r } else { offsets[r] }));
-                    for v in 0..N {
-                        sums[r][v] = a.multiply_add(b[v], sums[r][v]);
-                    }
-                }
-                right = right.wrapping_add(if PACKED { N * V::LANES } else { apart });
+                step::<V, R, N, ADJACENT, PACKED>(&mut sums, left, &offsets, right);
+                right = right.wrapping_add(apart);
                 left = left.wrapping_add(t.column);
             }
         }
         store(t, sums);
+    }
+}
+
+/// Adds the terms of one step along the depth.
+///
+/// SAFETY: as `compute`, with pointers to one of its steps.
+#[inline(always)]
+unsafe fn step<V: Vector, const R: usize, const N: usize, const ADJACENT: bool, const PACKED: bool>(
+    sums: &mut [[V; N]; R],
+    left: *const f32,
+    offsets: &[usize; R],
+    right: *const f32,
+) {
+    // SAFETY: the caller's contract.
+    unsafe {
+        let b: [V; N] = std::array::from_fn(|v| V::load(right.add(v * V::LANES)));
+        if PACKED {
+            for line in 0..(N * V::LANES).div_ceil(LINE) {
+                prefetch(right.wrapping_add(AHEAD * N * V::LANES + line * LINE));
+            }
+        }
+        for r in 0..R {
+            let a = V::splat(*left.add(if ADJACENT { r } else { offsets[r] }));
+            for v in 0..N {
+                sums[r][v] = a.multiply_add(b[v], sums[r][v]);
+            }
+        }
     }
 }
 
