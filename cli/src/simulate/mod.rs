@@ -29,7 +29,7 @@ use crate::{
 };
 use engine::cuda::{Choice, Placement, Precision};
 use report::report;
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 use sweep::{Point, Seeds, Set, Sweep};
 
 /// Trains with virtual clients in this process; sweeps over settings and seeds.
@@ -86,8 +86,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     parallel: u16,
     /// Stops after so many seconds, between two rounds (exit code 75); the same command goes on from there
-    #[arg(long, value_name = "SECONDS")]
-    time_limit: Option<u64>,
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    time_limit: Option<Duration>,
     /// Folder for what is written; a sweep has a folder in it for each point
     #[arg(long, value_name = "DIR", default_value = "starling-simulation")]
     out: PathBuf,
@@ -126,6 +126,13 @@ impl Args {
     fn folder(&self, points: &[Point], at: usize) -> PathBuf {
         if points.len() > 1 { self.out.join(&points[at].name) } else { self.out.clone() }
     }
+}
+
+/// Reads a number of seconds, which need not be whole.
+fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let number = text.parse::<f64>().ok().filter(|number| *number >= 0.0);
+    let number = number.ok_or("expected a number of seconds, such as 3600 or 0.5")?;
+    Ok(Duration::try_from_secs_f64(number).unwrap_or(Duration::MAX))
 }
 
 /// Runs every point.
@@ -241,6 +248,21 @@ mod tests {
             (1, vec![other], Some(Code::Unfinished)),
         ] {
             assert_eq!(whole(&outcome(left, &failed)).err().map(|failure| failure.code), code, "{failed:?}");
+        }
+    }
+
+    #[test]
+    fn a_time_limit_is_any_number_of_seconds() {
+        for (text, want) in [
+            ("0", Some(Duration::ZERO)),
+            ("0.5", Some(Duration::from_millis(500))),
+            ("3600", Some(Duration::from_hours(1))),
+            ("1e30", Some(Duration::MAX)),
+            ("-1", None),
+            ("nan", None),
+            ("2h", None),
+        ] {
+            assert_eq!(seconds(text).ok(), want, "{text}");
         }
     }
 

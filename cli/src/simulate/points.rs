@@ -78,7 +78,7 @@ pub(super) fn run(
     placement: &Placement,
     report: &mut (dyn FnMut(&Value) -> Result<(), Failure> + Send),
 ) -> Result<Outcome, Failure> {
-    let deadline = args.time_limit.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let deadline = args.time_limit.and_then(|limit| Instant::now().checked_add(limit));
     let chosen = sweep.chosen(&args.only)?;
     let total = chosen.len();
     let stop = Stop::at(deadline);
