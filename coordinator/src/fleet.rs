@@ -192,7 +192,7 @@ impl Fleet {
     pub(crate) async fn tell_runs(&self, worker: &str, session: &Session, joined: bool) {
         let runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
         for run in runs {
-            if run.log.borrow().1 {
+            if run.has_ended() {
                 continue;
             }
             let fits = run::fits(&run.shared, worker, &session.offers);

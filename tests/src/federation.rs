@@ -35,6 +35,11 @@ impl Coordinator {
     /// Starts one at an address (port 0: any) and waits until it answers. Tries again for a while: one
     /// that was just stopped may still hold its port and its store.
     pub async fn start(dir: &Path, address: SocketAddr) -> Self {
+        Self::start_with(dir, address, &coordinator::Config::default()).await
+    }
+
+    /// Does the same with other limits than the defaults.
+    async fn start_with(dir: &Path, address: SocketAddr, limits: &coordinator::Config) -> Self {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let listener = loop {
@@ -47,8 +52,7 @@ impl Coordinator {
             let address = listener.local_addr().expect("a bound socket has an address");
             let here = ([127, 0, 0, 1], 0).into();
             let page = Some(coordinator::Page { listen: here, tls: false, insecure: false });
-            let config =
-                coordinator::Config { data_dir: dir.to_owned(), page, ..coordinator::Config::default() };
+            let config = coordinator::Config { data_dir: dir.to_owned(), page, ..limits.clone() };
             let page = coordinator::bind_page(&config).await.expect("a free port").expect("a page");
             let at = page.local_addr().expect("a bound socket has an address");
             let stop = CancellationToken::new();
@@ -201,9 +205,14 @@ pub struct Federation {
 impl Federation {
     /// A coordinator without workers, on any port.
     pub async fn start() -> Self {
+        Self::start_with(&coordinator::Config::default()).await
+    }
+
+    /// Does the same with other limits than the defaults, which hold until a restart.
+    pub async fn start_with(limits: &coordinator::Config) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let coordinator =
-            Coordinator::start(&dir.path().join("coordinator"), ([127, 0, 0, 1], 0).into()).await;
+        let folder = dir.path().join("coordinator");
+        let coordinator = Coordinator::start_with(&folder, ([127, 0, 0, 1], 0).into(), limits).await;
         Self { operator: coordinator.operator(), coordinator, workers: Vec::new(), dir }
     }
 

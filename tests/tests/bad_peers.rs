@@ -22,6 +22,7 @@ use std::{
     fs,
     io::Write,
     net::{SocketAddr, TcpStream},
+    path::Path,
     time::{Duration, Instant},
 };
 use tokio::time::{sleep, timeout};
@@ -487,6 +488,41 @@ async fn an_upload_whose_connection_breaks_goes_on_where_it_stopped() {
     federation.operator.finished(&run).await;
     let line = federation.operator.metrics(&run).await.remove(0);
     assert_eq!((line.participants, line.rejected, line.bytes_up), (1, 0, LONG as u64 * 4));
+}
+
+/// Counts the files in a folder that this process has open, also those without a name.
+fn open_files_in(folder: &Path) -> usize {
+    let open = fs::read_dir("/proc/self/fd").expect("Linux lists them");
+    let paths = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    paths.filter(|path| path.starts_with(folder)).count()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_that_breaks_after_the_end_of_its_run_leaves_no_file() {
+    const LONG: usize = 300_000;
+    let limits = coordinator::Config { upload_memory_mib: 0, ..coordinator::Config::default() };
+    let mut federation = Federation::start_with(&limits).await;
+    let run = federation.operator.submit(&flat(1, LONG, "min_workers=2\n")).await;
+    let address = federation.coordinator.address;
+    let mut peers = [Peer::join(address, "in-memory").await, Peer::join(address, "in-a-file").await];
+    let mut calls = Vec::new();
+    for peer in &mut peers {
+        let assignment = peer.assignment().await;
+        let mut upload = peer.update(&assignment, &vec![0.001; LONG]);
+        let (out, replies, _) = offer(&mut peer.fleet, upload.header).await;
+        out.send(UploadRequest { body: Some(Sent::Chunk(upload.chunks.remove(0))) }).await.unwrap();
+        calls.push((out, replies));
+    }
+    let spool = federation.workers_dir().with_file_name("coordinator/spool").canonicalize().unwrap();
+    assert_eq!(open_files_in(&spool), 1);
+    federation.operator.control(&run, v1::RunCommand::Cancel).await;
+    federation.operator.watch(&run, |event| *event == RunEvent::Cancelled {}).await;
+    drop(calls);
+    let deadline = Instant::now() + PATIENCE;
+    while open_files_in(&spool) > 0 {
+        assert!(Instant::now() < deadline, "the file stays open");
+        sleep(Duration::from_millis(10)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -432,6 +432,11 @@ pub(crate) struct RunHandle {
 }
 
 impl RunHandle {
+    /// Tells whether the run has ended.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.log.borrow().1
+    }
+
     /// Sends a command; false when the run's task is gone (the coordinator is stopping).
     pub(crate) async fn send(&self, command: Command) -> bool {
         self.commands.send(command).await.is_ok()

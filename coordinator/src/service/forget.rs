@@ -53,7 +53,7 @@ pub(super) async fn forget(
     }
     let old = find_run(service.fleet(), &request.run)?;
     let _one_at_a_time = service.submission.lock().await;
-    let is_over = old.log.borrow().1;
+    let is_over = old.has_ended();
     if is_over && !request.dry_run {
         // A run that is under way makes room for the new one.
         check_room(&service.parts)?;
@@ -209,7 +209,7 @@ pub(super) async fn take_place(parts: RunContext, new: RunHandle, replaced: Repl
 
 async fn replace(fleet: &Fleet, new: RunHandle, replaced: Replaced) {
     let Some(old) = fleet.run(&replaced.run) else { return };
-    if !old.log.borrow().1 {
+    if !old.has_ended() {
         let command = machine::Command::Cancel;
         old.ask(|reply| Command::Control { command, reply }).await;
     }

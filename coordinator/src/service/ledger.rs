@@ -79,9 +79,7 @@ pub(super) fn save_first(
 /// Private runs under way on a data set.
 fn paying_from(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = RunHandle> {
     fleet.runs().into_iter().filter(move |run| {
-        run.shared.privacy.aggregator().is_some()
-            && run.shared.spec.data.name == dataset
-            && !run.log.borrow().1
+        run.shared.privacy.aggregator().is_some() && run.shared.spec.data.name == dataset && !run.has_ended()
     })
 }
 

@@ -60,7 +60,7 @@ fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), Store
     }
     let Some(Lost { known, paid }) = lost else { return Ok(()) };
     let run = heard.run;
-    let active = |handle: &RunHandle| handle.shared.id == run && !handle.log.borrow().1;
+    let active = |handle: &RunHandle| handle.shared.id == run && !handle.has_ended();
     if let Some(handle) = service.fleet().run(&run).filter(|handle| is_correlated && active(handle)) {
         // Its noise belongs to the round: on another sum it would leave the difference of both bare.
         let reason = format!(

@@ -120,7 +120,7 @@ pub(super) fn note_full_disk(service: &Service, status: &Status) {
 
 /// Refuses another active run beyond the operator's limit.
 pub(super) fn check_room(parts: &RunContext) -> Result<(), Status> {
-    let active = parts.fleet.runs().iter().filter(|run| !run.log.borrow().1).count();
+    let active = parts.fleet.runs().iter().filter(|run| !run.has_ended()).count();
     if active < parts.config.runs_max {
         return Ok(());
     }

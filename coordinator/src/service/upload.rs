@@ -226,6 +226,8 @@ pub(super) async fn receive(
             }
             // A call that the worker gave up ends like one that it finished, but nobody listens any more.
             Ok(Ok(None)) if tokio::time::timeout(CLOSING, replies.closed()).await.is_err() => break,
+            // Nothing would drop a part that is parked after the run's end.
+            Ok(Ok(None) | Err(_)) | Err(_) if run.has_ended() => return Received::Broken,
             Ok(Ok(None) | Err(_)) | Err(_) => {
                 run.shared.park(&header.worker, header.round, incoming);
                 return Received::Broken;

@@ -98,7 +98,7 @@ fn read(
 
 fn catch_up(handle: &RunHandle, store: &Store, history: &mut History) -> Result<Option<History>, StoreError> {
     let run = &handle.shared.id;
-    let ended = handle.log.borrow().1;
+    let ended = handle.has_ended();
     let told = if ended { u64::MAX } else { handle.shared.told.load(Ordering::Relaxed) };
     let lines = store.metrics_from(run, history.next(), LINES)?;
     let all = lines.len() < LINES;

@@ -129,8 +129,7 @@ impl Looks {
 
     /// The runs that metrics tell of: those under way, and the newest of the others.
     pub(super) async fn for_metrics(&self) -> Vec<Run> {
-        let (ended, active): (Vec<_>, Vec<_>) =
-            self.newest().into_iter().partition(|handle| handle.log.borrow().1);
+        let (ended, active): (Vec<_>, Vec<_>) = self.newest().into_iter().partition(RunHandle::has_ended);
         let told: Vec<RunHandle> = active.into_iter().chain(ended.into_iter().take(ENDED)).collect();
         self.all(&told).await
     }

@@ -64,6 +64,25 @@ async fn train(order: &[usize], threads: usize, apart_ms: u64, seed: u64) -> [Ve
     [federation.operator.digests(&fedavg).await, federation.operator.digests(&scaffold).await]
 }
 
+/// Digests of a run whose eight workers send different updates of several chunks.
+async fn with_upload_memory(upload_memory_mib: usize) -> Vec<Digest> {
+    let limits = coordinator::Config { upload_memory_mib, ..coordinator::Config::default() };
+    let mut federation = Federation::start_with(&limits).await;
+    for index in 0..8_u8 {
+        let toy = Toy { shrink: 0.01 * f32::from(index), ..Toy::default() };
+        federation.add(&format!("w{index}"), Trainer::Toy(toy));
+    }
+    let spec = flat("large", "fedavg", 3, 1, 8).replace("parameters=1000", "parameters=600000");
+    let run = federation.operator.submit(&spec).await;
+    federation.operator.finished(&run).await;
+    federation.operator.digests(&run).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_in_files_give_the_models_of_those_in_memory() {
+    assert_eq!(with_upload_memory(0).await, with_upload_memory(64).await);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_seed_gives_one_model_whatever_the_order_and_the_threads() {
     let first = train(&[0, 1, 2], 1, 0, 7).await;
