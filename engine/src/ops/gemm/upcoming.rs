@@ -1,7 +1,7 @@
 //! Prefetching of a few columns of a matrix, which no processor foresees: they are a line or two of each row.
 //!
-//! A core waits once some twenty lines are on their way to it. So callers ask for a few rows at a time, between pieces
-//! of other work.
+//! A core stalls once too many lines are on their way to it. So callers ask for a few rows at a time, between pieces of
+//! other work.
 
 use super::vector::prefetch;
 use crate::buffer::LINE;
