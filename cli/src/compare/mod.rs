@@ -49,7 +49,7 @@ pub(crate) struct Args {
     /// Shows accuracy, or error, for the tenth of the clients that fares worst
     #[arg(long)]
     worst: bool,
-    /// Holds all rows against this one, seed by seed: its label, or a folder of its runs
+    /// Holds all rows against this one, seed by seed: its label, settings such as 'local.lr=0.1 local.batch=10', or a folder of its runs
     #[arg(long, value_name = "RUN")]
     against: Option<String>,
     /// Compares after as many rounds, and as many bytes, as the shortest run has, and says what theory

@@ -25,7 +25,7 @@ pub(crate) struct Question {
     pub(crate) worst: bool,
     /// Columns by name; none: all that were measured.
     pub(crate) metrics: Vec<String>,
-    /// Row that the others are held against: its label, or a folder of its runs.
+    /// Row that the others are held against: its label, its settings, or a folder of its runs.
     pub(crate) against: Option<String>,
 }
 
@@ -105,12 +105,22 @@ fn columns(measured: &[Measured], question: &Question) -> Result<Vec<Measure>, F
     Ok(columns)
 }
 
+/// Tells whether a word is one of a row's label, or one of its settings as `--set` spells it.
+fn describes(word: &str, row: &Row) -> bool {
+    let setting = word.split_once('=').and_then(|(path, value)| Some((row.settings.get(path)?, value)));
+    let is_set = setting.is_some_and(|(set, value)| match (set.parse::<f64>(), value.parse::<f64>()) {
+        (Ok(set), Ok(value)) => set == value,
+        _ => set == value,
+    });
+    is_set || row.label.split(' ').any(|part| part == word)
+}
+
 /// The row that somebody means.
 fn find(rows: &[Row], name: &str) -> Result<usize, Failure> {
     if let Some(at) = rows.iter().position(|row| row.label == name) {
         return Ok(at);
     }
-    let words = |row: &Row| name.split(' ').all(|word| row.label.split(' ').any(|part| part == word));
+    let words = |row: &Row| name.split(' ').all(|word| describes(word, row));
     let holds = |row: &Row| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
     let found: Vec<usize> = (0..rows.len()).filter(|at| holds(&rows[*at]) || words(&rows[*at])).collect();
     let labels = |found: &[usize]| {
@@ -428,6 +438,16 @@ mod tests {
         let question = ask("b");
         let report = compared.report(&question).unwrap();
         assert!(report.notes()[0].contains("7 are the fewest"), "{:?}", report.notes());
+    }
+
+    #[test]
+    fn a_row_is_found_by_its_settings() {
+        let compared = Comparison::of(vec![run("a", 0.1, 1.0, 0, &[0.5]), run("a", 0.1, 0.5, 0, &[0.5])]);
+        let found = |name: &str| find(&compared.rows, name).ok();
+        assert_eq!(found("data.partition.alpha=0.5"), Some(1));
+        assert_eq!(found("algorithm.kind=a data.partition.alpha=1"), Some(0));
+        assert_eq!(found("data.partition.alpha=1.0 algorithm.prox=1e-1"), Some(0));
+        assert_eq!(found("data.partition.alpha=2"), None);
     }
 
     #[test]
