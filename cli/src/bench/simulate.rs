@@ -163,7 +163,10 @@ fn now() -> (Duration, f64) {
     (start.elapsed(), process::cpu_seconds(std::process::id()).unwrap_or(0.0))
 }
 
-/// Does the same local runs, and nothing else.
+/// Does the local runs of the same cohorts, and nothing else.
+///
+/// Each round begins where the first client of the round before ended: initial weights leave more zeros behind their
+/// rectifiers than trained ones, and those make steps cheaper.
 fn alone(
     args: &Args,
     spec: &RunSpec,
@@ -175,7 +178,8 @@ fn alone(
     let shares =
         Shares::divide(train, &division, args.clients as usize, spec.seed).map_err(Failure::internal)?;
     let model = Model::new(&spec.model, train.info()).map_err(Failure::internal)?;
-    let (spec, w) = (Arc::new(spec.clone()), Arc::new(model.initial(spec.seed)));
+    let spec = Arc::new(spec.clone());
+    let mut w = Arc::new(model.initial(spec.seed));
     let number = |name: &String| name.strip_prefix(training::CLIENT)?.parse::<usize>().ok()?.checked_sub(1);
     let began = now();
     for (round, cohort) in cohorts.iter().enumerate() {
@@ -183,9 +187,10 @@ fn alone(
         let runs = in_order(threads, clients.len(), |at| {
             let examples = shares.of(clients[at]);
             let work = LocalWork { spec: &spec, model: &model, examples: &examples, w: &w };
-            bare(&work, clients[at], round as u64).map(|result| result.loss)
+            bare(&work, clients[at], round as u64).map(|result| (at == 0).then_some(result.run.end))
         });
-        runs.into_iter().collect::<Result<Vec<f64>, _>>().map_err(Failure::internal)?;
+        let ends: Vec<_> = runs.into_iter().collect::<Result<_, _>>().map_err(Failure::internal)?;
+        w = ends.into_iter().flatten().next().map_or(w, Arc::new);
     }
     let ended = now();
     Ok((ended.0.saturating_sub(began.0).as_secs_f64(), ended.1 - began.1))
