@@ -1,15 +1,13 @@
 //! Claims on the points of a sweep, so that any number of processes, also on several machines, can share one folder.
 //!
-//! Whoever runs a point holds the newest file `taken-N` in its folder, locked. Files are made exclusively, and nobody
-//! makes an older number anew, so that two processes never hold one point. A lock ends with its process. Where there are
-//! no locks, or those of another machine do not reach here, a process shows that it lives by writing its file anew every
-//! half minute. No machine's clock decides whether it is dead: times are compared with the file system's own, and whoever
-//! seems silent by them is watched before its point is taken, since some file systems take the times of their clients.
+//! Whoever runs a point holds the newest file `taken-N` in its folder, locked. Files are made exclusively, and the newest
+//! stays as long as a simulation is unfinished there, so that two processes never hold one point. A lock ends with its
+//! process. Where there are no locks, or those of another machine do not reach here, a process shows that it lives by
+//! writing its file anew every half minute. No machine's clock decides whether it is dead: times are compared with the
+//! file system's own, and whoever seems silent by them is watched before its point is taken, since some file systems take
+//! the times of their clients.
 
-use crate::{
-    exit::{Code, Failure},
-    output,
-};
+use crate::output;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use simulation::training::Stop;
@@ -211,14 +209,10 @@ impl Claimant {
     ///
     /// # Errors
     /// If the folder cannot be written.
-    pub(super) fn take(&self, folder: &Path) -> Result<Result<Claim, ClaimState>, Failure> {
-        let cannot = |error: std::io::Error| {
-            let text = format!("{}: {error}; choose another --out", folder.display());
-            Failure::new(Code::Create, text)
-        };
-        fs::create_dir_all(folder).map_err(cannot)?;
+    pub(super) fn take(&self, folder: &Path) -> std::io::Result<Result<Claim, ClaimState>> {
+        fs::create_dir_all(folder)?;
         loop {
-            let last = newest(folder).map_err(cannot)?;
+            let last = newest(folder)?;
             if let Some(state) = last.and_then(|last| self.against(folder, &path_of(folder, last))) {
                 return Ok(Err(state));
             }
@@ -227,10 +221,10 @@ impl Claimant {
             let holder = Holder::this();
             let file = match create_claim(folder, &path, &holder) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
-                made => made.map_err(cannot)?,
+                made => made?,
             };
             let mut claim = Claim { path, file, holder, beat: None };
-            if newest(folder).map_err(cannot)? != Some(mine) {
+            if newest(folder)? != Some(mine) {
                 // Somebody had taken it before this process looked.
                 claim.remove();
                 continue;

@@ -45,7 +45,8 @@ use sweep::{Point, Seeds, Set, Sweep};
 /// fails is named at the end, and the next command tries it once more. With
 /// `mode = "decentralised"` the clients are the peers of `[topology]`, with the models of real ones that wait for
 /// each other; accuracy is then the mean over the peers' own models. JSON: one object a line for each point, as in
-/// its summary.json.
+/// its summary.json; `seconds` leaves out the `resumed` rounds. Of a point that was finished earlier `resumed` is
+/// "finished", and `resumed_rounds` has that number.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The run file (TOML)
@@ -202,7 +203,11 @@ fn whole(outcome: &points::Outcome) -> Result<(), Failure> {
             None => (Code::Unfinished, "time is up"),
         };
         let done = folders.len();
-        let text = format!("{why}: {done} of {total} points are finished; give the same command to go on");
+        let state = match total {
+            1 => "the simulation is not finished".to_owned(),
+            _ => format!("{done} of {total} points are finished"),
+        };
+        let text = format!("{why}: {state}; give the same command to go on");
         return Err(Failure::new(code, if failed.is_empty() { text } else { format!("{text}\n{sum}") }));
     }
     let Some((_, Failure { code: first, .. })) = failed.first() else { return Ok(()) };

@@ -67,7 +67,7 @@ fn results(
 }
 
 /// Summary for people.
-pub(super) fn told(summary: &Value, peers: usize, seconds: f64) -> String {
+pub(super) fn told(summary: &Value, peers: usize, time: &str) -> String {
     let percent = |key: &str| table::or_dash(summary[key].as_f64(), table::percent);
     let number = |key: &str| table::or_dash(summary[key].as_f64(), |v| format!("{v:.4e}"));
     let bytes = |key: &str| table::bytes(summary[key].as_u64().unwrap_or(0));
@@ -88,7 +88,7 @@ pub(super) fn told(summary: &Value, peers: usize, seconds: f64) -> String {
         ),
         ("mass", table::or_dash(summary["mass"].as_f64(), |mass| mass.to_string())),
         ("traffic", format!("{} sent by all (virtual)", bytes("bytes_up"))),
-        ("time", format!("{seconds:.1} s, memory at most {}", bytes("peak_bytes"))),
+        ("time", format!("{time}, memory at most {}", bytes("peak_bytes"))),
         ("digest", text("model_digest")),
         ("model", text("model_file")),
         ("metrics", text("metrics_file")),

@@ -62,6 +62,8 @@ pub(super) struct Examples {
 const POINT: &str = "point.json";
 /// Written last: the point is finished.
 pub(super) const SUMMARY: &str = "summary.json";
+/// Advice after the failure of a file.
+const GO_ON: &str = "once that is mended, give the same command to go on";
 
 /// Tells whether a simulation has begun in this folder, and has not written all its results.
 pub(crate) fn is_unfinished(folder: &Path) -> bool {
@@ -121,13 +123,33 @@ pub(super) fn run(point: &Point, folder: &Path, examples: Examples, how: &How) -
         own: own.clone(),
         answers: answers.map(|respondent| respondent.answers),
     };
-    let summary = match point.spec.mode {
-        Mode::Decentralised => peers::run(point, &setup, how.quiet)?,
-        Mode::Federated => with_coordinator(point, &setup, &names, how.quiet)?,
-    };
-    output::write_file(&folder.join(SUMMARY), true, &[format!("{summary:#}\n").as_bytes()])?;
+    let summary = finish(point, &setup, &names, how.quiet).map_err(|failure| advised(failure, folder))?;
     remove_state(folder);
     Ok(summary)
+}
+
+/// Runs a point to its end and writes its results, the summary last. `names`: those of the classes.
+fn finish(point: &Point, setup: &Setup, names: &[String], quiet: bool) -> Result<Value, Failure> {
+    let summary = match point.spec.mode {
+        Mode::Decentralised => peers::run(point, setup, quiet)?,
+        Mode::Federated => with_coordinator(point, setup, names, quiet)?,
+    };
+    output::write_file(&setup.folder.join(SUMMARY), true, &[format!("{summary:#}\n").as_bytes()])?;
+    Ok(summary)
+}
+
+/// Adds the advice to repeat the command if a file of an unfinished simulation has failed.
+fn advised(failure: Failure, folder: &Path) -> Failure {
+    if failure.code != Code::Create || !is_unfinished(folder) {
+        return failure;
+    }
+    Failure::new(failure.code, format!("{failure}; {GO_ON}"))
+}
+
+/// Failure of a point's folder that cannot be written. Another folder is no way out of one that has checkpoints.
+pub(super) fn unwritable(folder: &Path, error: &std::io::Error) -> Failure {
+    let advice = if is_unfinished(folder) { GO_ON } else { "choose another --out" };
+    Failure::new(Code::Create, format!("{}: {error}; {advice}", folder.display()))
 }
 
 /// Removes the state of a point, which is finished whether or not that works.
@@ -179,7 +201,7 @@ fn files_of(folder: &Path) -> std::io::Result<Vec<OsString>> {
 fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, Failure> {
     let refuse =
         |why: &str| Failure::new(Code::Create, format!("{}: {why}; choose another --out", folder.display()));
-    let cannot = |error: std::io::Error| refuse(&error.to_string());
+    let cannot = |error: std::io::Error| unwritable(folder, &error);
     std::fs::create_dir_all(folder).map_err(cannot)?;
     let file = folder.join(POINT);
     let damaged =
@@ -209,7 +231,7 @@ fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, Failure> {
         return Ok(None);
     }
     let mut summary: Value = serde_json::from_str(&output::read_text(&summary)?).map_err(damaged)?;
-    summary["resumed"] = json!("finished");
+    summary["resumed_rounds"] = std::mem::replace(&mut summary["resumed"], json!("finished"));
     Ok(Some(summary))
 }
 
@@ -318,6 +340,15 @@ fn results(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nobody_is_sent_away_from_an_unfinished_simulation() {
+        let folder = tempfile::tempdir().unwrap();
+        let advice = || unwritable(folder.path(), &std::io::ErrorKind::StorageFull.into()).message;
+        assert!(advice().ends_with("choose another --out"), "{}", advice());
+        claim(folder.path(), &json!({"spec": 1})).unwrap();
+        assert!(advice().ends_with("give the same command to go on"), "{}", advice());
+    }
 
     #[test]
     fn a_folder_belongs_to_one_simulation() {

@@ -183,7 +183,7 @@ impl Work<'_> {
         if folder.join(point::SUMMARY).exists() {
             return self.one(place).map(Attempt::Finished);
         }
-        let claim = match self.claimant.take(&folder)? {
+        let claim = match self.claimant.take(&folder).map_err(|error| point::unwritable(&folder, &error))? {
             Ok(claim) => claim,
             Err(ClaimState::Silent(_)) => return Ok(Attempt::Silent),
             Err(ClaimState::Failed { why, .. }) => return Err(Failure::new(Code::Failed, why)),
@@ -206,10 +206,11 @@ impl Work<'_> {
             Err(failure) => {
                 // Other processes on a sweep need to know what failed, even if it was before anything was written.
                 let is_news = self.is_sweep() && failure.code != Code::Unfinished;
-                if failure.code == Code::Create || (!is_news && point::is_unused(&folder)) {
+                let cannot_begin = failure.code == Code::Create && !point::is_unfinished(&folder);
+                if cannot_begin || (!is_news && point::is_unused(&folder)) {
                     claim.remove();
                     let _ = std::fs::remove_dir(&folder);
-                } else if failure.code == Code::Unfinished {
+                } else if matches!(failure.code, Code::Unfinished | Code::Create) {
                     claim.give_back("");
                 } else {
                     claim.give_back(&failure.message);

@@ -19,8 +19,14 @@ pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Fail
     output::line(if many { line(summary) } else { text(summary) })
 }
 
-fn seconds(summary: &Value) -> f64 {
-    summary["seconds"].as_f64().unwrap_or(0.0)
+/// Time of the process that finished a simulation, and the rounds that are not in it.
+fn time(summary: &Value) -> String {
+    let seconds = summary["seconds"].as_f64().unwrap_or(0.0);
+    match summary["resumed"].as_u64().or_else(|| summary["resumed_rounds"].as_u64()) {
+        None | Some(0) => format!("{seconds:.1} s"),
+        Some(1) => format!("{seconds:.1} s without the first round"),
+        Some(rounds) => format!("{seconds:.1} s without the first {rounds} rounds"),
+    }
 }
 
 /// One line for a point of a sweep.
@@ -33,16 +39,16 @@ fn line(summary: &Value) -> String {
     let found = known.into_iter().find_map(|(name, value)| Some(format!("{name} {}", value?)));
     let note = if summary["resumed"] == json!("finished") { "finished before" } else { "" };
     format!(
-        "{}  {}  {:.1} s  {note}",
+        "{}  {}  {}  {note}",
         summary["point"].as_str().unwrap_or_default(),
         found.unwrap_or_else(|| "not evaluated".to_owned()),
-        seconds(summary)
+        time(summary)
     )
 }
 
 fn text(summary: &Value) -> String {
     if let Some(peers) = summary["peers"].as_array() {
-        return peers::told(summary, peers.len(), seconds(summary));
+        return peers::told(summary, peers.len(), &time(summary));
     }
     let percent = |value: &Value| value.as_f64().map(table::percent);
     let number = |value: &Value| value.as_f64().map(|value| format!("{value:.4}"));
@@ -71,7 +77,7 @@ fn text(summary: &Value) -> String {
         ("clients", clients()),
         ("epsilon", number(&summary["epsilon"])),
         ("traffic", Some(format!("{} down, {} up (virtual)", bytes("bytes_down"), bytes("bytes_up")))),
-        ("time", Some(format!("{:.1} s, memory at most {}", seconds(summary), bytes("peak_bytes")))),
+        ("time", Some(format!("{}, memory at most {}", time(summary), bytes("peak_bytes")))),
         ("digest", word("model_digest")),
         ("model", word("model_file")),
         ("metrics", word("metrics_file")),
@@ -126,6 +132,19 @@ mod tests {
         assert_eq!(names, ["loss", "mae", "r2", "traffic", "time", "digest", "model", "metrics"]);
         assert!(!text.contains('–'), "{text}");
         assert_eq!(line(&summary), "lr=0.1  mae 2.2500  1.5 s  ");
+    }
+
+    #[test]
+    fn the_time_of_a_resumed_simulation_names_the_rounds_that_it_lacks() {
+        for (mut summary, want) in [
+            (json!({"resumed": 0}), "1.5 s"),
+            (json!({"resumed": 1}), "1.5 s without the first round"),
+            (json!({"resumed": 40}), "1.5 s without the first 40 rounds"),
+            (json!({"resumed": "finished", "resumed_rounds": 40}), "1.5 s without the first 40 rounds"),
+        ] {
+            summary["seconds"] = json!(1.5);
+            assert_eq!(time(&summary), want);
+        }
     }
 
     #[test]

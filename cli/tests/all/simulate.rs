@@ -121,7 +121,7 @@ fn a_killed_or_interrupted_simulation_goes_on_with_the_same_bytes() {
         let said = String::from_utf8_lossy(&ended.stderr).into_owned();
         if !killed {
             assert_eq!(ended.status.code(), Some(130), "{said}");
-            assert!(said.contains("0 of 1 points are finished; give the same command"), "{said}");
+            assert!(said.contains("the simulation is not finished; give the same command"), "{said}");
         }
         assert!(!folder.path().join(&out).join("summary.json").exists(), "it was killed too late");
         let resumed = json(&starling(folder.path(), &line(&out)));
@@ -181,21 +181,29 @@ fn a_simulation_stops_between_two_rounds_and_goes_on() {
     let single = RUN.split("seeds").next().expect("a part before it").replace("rounds = 4", "rounds = 400");
     let folder = prepare(&single);
     let path = folder.path();
-    let command = "simulate run.toml --examples 20000 --json --checkpoint 1000 --out";
-    let stopped = starling(path, &format!("{command} a --time-limit 3"));
-    if stopped.status.code() == Some(75) {
-        let said = String::from_utf8_lossy(&stopped.stderr).into_owned();
-        assert!(said.contains("0 of 1 points"), "{said}");
-        let went_on = json(&starling(path, &format!("{command} a")));
-        assert!(went_on[0]["resumed"].as_u64().expect("a number") > 0, "{}", went_on[0]["resumed"]);
-        assert_eq!(
-            went_on[0]["model_digest"],
-            json(&starling(path, &format!("{command} b")))[0]["model_digest"]
-        );
-    } else {
-        // A machine that does it all in that time has nothing to stop.
-        json(&stopped);
+    let command = "simulate run.toml --examples 400 --json --checkpoint 1000 --out";
+    let has_rounds = || std::fs::metadata(path.join("a/metrics.jsonl")).is_ok_and(|file| file.len() > 0);
+    // Searches for a limit that falls between the first round and the last on this machine.
+    let mut limit = 0.01;
+    for attempt in 0.. {
+        assert!(attempt < 40, "no limit stops it between two rounds; the last was {limit} s");
+        let stopped = starling(path, &format!("{command} a --time-limit {limit}"));
+        if stopped.status.success() {
+            std::fs::remove_dir_all(path.join("a")).expect("it has written there");
+            limit /= 2.0;
+            continue;
+        }
+        let said = String::from_utf8_lossy(&stopped.stderr);
+        assert_eq!(stopped.status.code(), Some(75), "{limit} s: {said}");
+        assert!(said.contains("time is up: the simulation is not finished"), "{said}");
+        if has_rounds() {
+            break;
+        }
+        limit *= 1.5;
     }
+    let went_on = json(&starling(path, &format!("{command} a")));
+    assert!(went_on[0]["resumed"].as_u64().expect("a number") > 0, "{}", went_on[0]["resumed"]);
+    assert_eq!(went_on[0]["model_digest"], json(&starling(path, &format!("{command} b")))[0]["model_digest"]);
 }
 
 #[test]

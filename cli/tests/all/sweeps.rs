@@ -191,13 +191,31 @@ fn a_simulation_whose_results_could_not_be_written_goes_on_from_its_checkpoint()
         let obstacle = path.join("blocked/model.safetensors");
         std::fs::create_dir_all(&obstacle).unwrap();
         std::fs::copy(path.join("whole/point.json"), path.join("blocked/point.json")).unwrap();
-        assert_eq!(starling(path, &format!("{simulate} blocked")).status.code(), Some(73), "{settings}");
+        let blocked = starling(path, &format!("{simulate} blocked"));
+        let said = String::from_utf8_lossy(&blocked.stderr);
+        assert_eq!(blocked.status.code(), Some(73), "{settings}");
+        assert!(said.contains("model.safetensors") && said.contains("same command to go on"), "{said}");
 
         std::fs::remove_dir(obstacle).unwrap();
         let resumed = json(&starling(path, &format!("{simulate} blocked")));
         assert!(resumed[0]["resumed"].as_u64().unwrap() > 0, "{settings}");
         assert_eq!(digests(&resumed), digests(&whole), "{settings}");
         assert!(!path.join("blocked/state").exists(), "{settings}");
+    }
+}
+
+#[test]
+fn no_claim_on_an_unfinished_simulation_has_the_number_of_an_earlier_one() {
+    let folder =
+        prepare("name='r'\nrounds=1\nmodel={kind='linear'}\ndata={name='digits',partition={kind='iid'}}");
+    let path = folder.path();
+    let simulate = "simulate run.toml --clients 2 --examples 30 --json --out";
+    json(&starling(path, &format!("{simulate} whole")));
+    std::fs::create_dir_all(path.join("blocked/model.safetensors")).unwrap();
+    std::fs::copy(path.join("whole/point.json"), path.join("blocked/point.json")).unwrap();
+    for number in 0..2 {
+        assert_eq!(starling(path, &format!("{simulate} blocked")).status.code(), Some(73));
+        assert!(path.join(format!("blocked/taken-{number}")).exists(), "{number}");
     }
 }
 
