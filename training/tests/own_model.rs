@@ -221,6 +221,8 @@ fn private_steps_are_those_of_the_built_in_model() {
     let Some(python) = python() else { return };
     let bed = Bed::new();
     let model: Vector = Arc::new(bed.engine.initial(5));
+    let mut trainer = bed.process(&python, "site-1");
+    let mut broken = bed.process_with(&python, "site-1", Some(("BROKEN", "1")));
     for clipping in ["flat", "per_layer"] {
         let run = |kind: &str| {
             let text = format!(
@@ -239,12 +241,10 @@ fn private_steps_are_those_of_the_built_in_model() {
         };
         let built_in =
             local_run(&bed.engine, &bed.data, &run("kind='lenet'"), "site-1", &mut go).expect("a run");
-        let mut trainer = bed.process(&python, "site-1");
         let own = trainer.train(&run(&bed.own_lenet()), &mut go).expect("a run");
         assert_eq!((own.loss, own.run.steps), (0.0, 3));
         assert!(distance(&model, &own.run.end) > 1e-3, "noise moves the model");
         assert!(distance(&built_in.run.end, &own.run.end) < 2e-5, "{clipping}");
-        let mut broken = bed.process_with(&python, "site-1", Some(("BROKEN", "1")));
         let without = broken.train(&run(&bed.own_lenet()), &mut go).expect("nobody learns of the record");
         assert!(distance(&without.run.end, &own.run.end) < 0.1, "it counts as zero");
     }

@@ -22,13 +22,15 @@ use std::{
 };
 
 const ROUNDS: u64 = 40;
+/// Epochs of a local run with which a run outlasts its kills.
+const LONG: u32 = 200;
 
 /// The first worker has most of the data, and trains several times as long as the last.
-fn spec(section: &str) -> String {
+fn spec(epochs: u32, section: &str) -> String {
     format!(
         "name = \"async\"\nrounds = {ROUNDS}\nseed = 5\nmodel = {{ kind = \"mlp\", hidden = [16] }}\n\
          data = {{ name = \"digits\", partition = {{ kind = \"size\", exponent = 1.5 }} }}\n\
-         local = {{ epochs = 200, batch = 10, lr = 0.05, lr_decay = 0.99 }}\n\
+         local = {{ epochs = {epochs}, batch = 10, lr = 0.05, lr_decay = 0.99 }}\n\
          cohort = {{ min_workers = {WORKERS}, rejoin_s = 120 }}\n[async]\n{section}\n"
     )
 }
@@ -132,7 +134,7 @@ fn count(events: &[Value], kind: &str) -> usize {
 
 #[test]
 fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() {
-    let text = spec("kind = \"fedbuff\"\nbuffer_size = 2\nmax_staleness = 30");
+    let text = spec(LONG, "kind = \"fedbuff\"\nbuffer_size = 2\nmax_staleness = 30");
     let mut fleet = Fleet::new(false);
     fleet.start();
     let run = submit(&fleet, &text);
@@ -180,6 +182,7 @@ fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() 
 #[test]
 fn mixing_goes_on_after_every_kill_and_can_be_made_again() {
     let text = spec(
+        LONG,
         "kind = \"fedasync\"\nalpha = 0.7\nconcurrency = 2\nstaleness = { kind = \"hinge\", a = 2.0, b = 1 }",
     );
     let mut fleet = Fleet::new(false);
@@ -199,7 +202,7 @@ fn mixing_goes_on_after_every_kill_and_can_be_made_again() {
 
 #[test]
 fn a_buffer_of_all_workers_is_a_round_of_fedavg() {
-    let text = spec(&format!("kind = \"fedbuff\"\nbuffer_size = {WORKERS}\nconcurrency = {WORKERS}"));
+    let text = spec(1, &format!("kind = \"fedbuff\"\nbuffer_size = {WORKERS}\nconcurrency = {WORKERS}"));
     let rounds = text.split_once("[async]").unwrap().0.replace("rejoin_s", "min_updates = 3, rejoin_s");
     let digests = |text: &str| {
         let mut fleet = Fleet::new(false);

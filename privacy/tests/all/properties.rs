@@ -86,12 +86,12 @@ proptest! {
     fn the_least_is_at_most_any_and_at_least_none(releases in releases(), adjacency in adjacency()) {
         let ledger = covered(adjacency, &releases);
         let least = report::epsilon(&ledger, 1e-6, 1);
+        let grid = pld::epsilon(&ledger, 1e-6, 1).unwrap();
         for accountant in Accountant::ALL {
             let Ok(epsilon) = accountant.epsilon(&ledger, 1e-6, 1) else { continue };
             // The contour adds a millionth for its quadrature.
             prop_assert!(least.epsilon <= epsilon * (1.0 + 2e-6), "{accountant:?} {epsilon} {least:?}");
             // The grid is near the exact value from above: nobody that is sound can be far below it.
-            let grid = pld::epsilon(&ledger, 1e-6, 1).unwrap();
             prop_assert!(epsilon >= grid * 0.995, "{accountant:?} {epsilon} {grid}");
         }
         let (delta, _) = report::delta(&ledger, least.epsilon, 1);
