@@ -120,7 +120,8 @@ fn find(rows: &[Row], name: &str) -> Result<usize, Failure> {
     if let Some(at) = rows.iter().position(|row| row.label == name) {
         return Ok(at);
     }
-    let words = |row: &Row| name.split(' ').all(|word| describes(word, row));
+    // Labels have spaces between their words, and the names of points commas.
+    let words = |row: &Row| [' ', ','].iter().any(|gap| name.split(*gap).all(|word| describes(word, row)));
     let holds = |row: &Row| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
     let found: Vec<usize> = (0..rows.len()).filter(|at| holds(&rows[*at]) || words(&rows[*at])).collect();
     let labels = |found: &[usize]| {
@@ -219,7 +220,7 @@ impl Report<'_> {
         let due = fewest(comparisons);
         let note = |pairs: usize| {
             format!(
-                "with {pairs} common seeds p is at least {:.3}: {due} are the fewest that can tell a difference from \
+                "with {pairs} common seeds p is at least {:.3}: {due} seeds are the fewest that can tell a difference from \
                  `{}` at 0.05",
                 least(pairs, comparisons),
                 self.rows[*base].label
@@ -437,7 +438,7 @@ mod tests {
         assert!(found("c").unwrap_err().contains("expected one of `a alpha=1`"));
         let question = ask("b");
         let report = compared.report(&question).unwrap();
-        assert!(report.notes()[0].contains("7 are the fewest"), "{:?}", report.notes());
+        assert!(report.notes()[0].contains("7 seeds are the fewest"), "{:?}", report.notes());
     }
 
     #[test]
@@ -447,6 +448,7 @@ mod tests {
         assert_eq!(found("data.partition.alpha=0.5"), Some(1));
         assert_eq!(found("algorithm.kind=a data.partition.alpha=1"), Some(0));
         assert_eq!(found("data.partition.alpha=1.0 algorithm.prox=1e-1"), Some(0));
+        assert_eq!(found("alpha=0.5,algorithm.kind=a"), Some(1));
         assert_eq!(found("data.partition.alpha=2"), None);
     }
 
