@@ -143,7 +143,11 @@ fn advised(failure: Failure, folder: &Path) -> Failure {
     if failure.code != Code::Create || !is_unfinished(folder) {
         return failure;
     }
-    Failure::new(failure.code, format!("{failure}; {GO_ON}"))
+    // The store names a vector by its digest, which does not tell what disk is full.
+    let place = folder.display().to_string();
+    let named =
+        if failure.message.contains(&place) { failure.message } else { format!("{place}: {failure}") };
+    Failure::new(Code::Create, format!("{named}; {GO_ON}"))
 }
 
 /// Failure of a point's folder that cannot be written. Another folder is no way out of one that has checkpoints.

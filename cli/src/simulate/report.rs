@@ -16,6 +16,9 @@ pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Fail
     if json {
         return output::line(summary);
     }
+    if !many && summary["resumed"] == json!("finished") {
+        output::note("finished before: these are the stored results; choose another --out to run it anew");
+    }
     output::line(if many { line(summary) } else { text(summary) })
 }
 
