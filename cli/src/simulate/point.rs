@@ -144,9 +144,8 @@ fn advised(failure: Failure, folder: &Path) -> Failure {
         return failure;
     }
     // The store names a vector by its digest, which does not tell what disk is full.
-    let place = folder.display().to_string();
-    let named =
-        if failure.message.contains(&place) { failure.message } else { format!("{place}: {failure}") };
+    let names_a_file = failure.message.contains(&folder.join("").display().to_string());
+    let named = if names_a_file { failure.message } else { format!("{}: {failure}", folder.display()) };
     Failure::new(Code::Create, format!("{named}; {GO_ON}"))
 }
 
@@ -352,6 +351,17 @@ mod tests {
         assert!(advice().ends_with("choose another --out"), "{}", advice());
         claim(folder.path(), &json!({"spec": 1})).unwrap();
         assert!(advice().ends_with("give the same command to go on"), "{}", advice());
+    }
+
+    #[test]
+    fn the_failure_of_a_file_names_its_folder_once() {
+        let folder = tempfile::tempdir().unwrap();
+        claim(folder.path(), &json!({"spec": 1})).unwrap();
+        let place = folder.path().display().to_string();
+        for failure in ["vector ada2: no space".to_owned(), format!("{place}/metrics.jsonl: no space")] {
+            let said = advised(Failure::new(Code::Create, failure), folder.path()).message;
+            assert_eq!(said.matches(&place).count(), 1, "{said}");
+        }
     }
 
     #[test]
