@@ -1,6 +1,6 @@
 //! Claims on the points of a sweep, so that any number of processes, also on several machines, can share one folder.
 //!
-//! Whoever runs a point holds the newest file `taken-N` in its folder, locked. Files are made exclusively, and the newest
+//! A claim is the newest file `taken-N` in a point's folder, held locked. Files are made exclusively, and the newest
 //! stays as long as a simulation is unfinished there, so that two processes never hold one point. A lock ends with its
 //! process. Where there are no locks, or those of another machine do not reach here, a process shows that it lives by
 //! writing its file anew every half minute. No machine's clock decides whether it is dead: times are compared with the
