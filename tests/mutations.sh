@@ -74,7 +74,7 @@ mutant "a round is closed without those it counted" coordinator/src/closing.rs \
 mutant "a round is closed without its newcomers" coordinator/src/closing.rs \
     's/server, means, &closing.facts\);/server, means, &RoundFacts { population: closing.facts.population_before, ..closing.facts });/' \
     'invariant: "balance"'
-mutant "a client's round keeps the state that it began with" training/src/outgoing.rs \
+mutant "a client's round keeps the state that it began with" crates/training/src/outgoing.rs \
     's/payload: upload.clone\(\), read: upload, next \}/payload: upload.clone(), read: upload, next: state.clone() }/' 'invariant: "balance"'
 mutant "a committed buffer is counted again" coordinator/src/store/record.rs \
     's/if committed \{/if false {/' 'invariant: "(counted|versions)"'
@@ -115,61 +115,61 @@ mutant "a database is trusted after a failed sync" coordinator/src/store/handle.
     'the database is another file' processes all store::after_a_failed_sync
 
 # Rules by which workers keep their updates from a coordinator, each with the trick that it forbids.
-mutant "secure: a vote binds nobody" masks/src/participant.rs \
+mutant "secure: a vote binds nobody" crates/masks/src/participant.rs \
     's/self.record.voted.is_some_and\(\|voted\| voted.excludes\(&commitment\)\)/false/' 'under again, .*"hidden"' liar
-mutant "secure: two circles in one round" masks/src/participant.rs \
+mutant "secure: two circles in one round" crates/masks/src/participant.rs \
     's/self.record.uploaded.is_some_and\(\|uploaded\| uploaded.excludes\(&commitment\)\)/false/g' \
     'under elsewhere, .*"hidden"' liar
-mutant "secure: an earlier round after a later one" masks/src/participant.rs \
+mutant "secure: an earlier round after a later one" crates/masks/src/participant.rs \
     's/self.round > other.round \|\| //' 'under earlier, .*"hidden"' liar
-mutant "secure: a round that is said to be closed binds nobody" masks/src/participant.rs \
+mutant "secure: a round that is said to be closed binds nobody" crates/masks/src/participant.rs \
     's/let is_last = self.record.uploaded.is_some_and/let is_last = self.record.uploaded.take().is_some_and/' \
     'under elsewhere, .*"hidden"' liar
 mutant "secure: a run that is said to be over binds nobody" worker/src/secure/key_folder.rs \
     's/if before.history == history \{/if false {/' 'under (again|elsewhere), .*"hidden"' liar
 mutant "secure: another history erases commitments" worker/src/secure/key_folder.rs \
     's/other_histories.insert\(before.history, before.record\);//' 'under history, .*"hidden"' liar
-mutant "secure: two uploads of one worker in a group of three" masks/src/participant.rs \
+mutant "secure: two uploads of one worker in a group of three" crates/masks/src/participant.rs \
     's/circle.members\(\).len\(\) == 3/false/' 'under three, .*"hidden"' liar
 mutant "secure: what binds a worker is not written down" worker/src/secure/rounds.rs \
     's/self.folder.store\(run, &stored\)\?;//' 'an_update_has_the_same_bytes_after_a_restart' tests secure
 mutant "secure: two updates with the same masks" worker/src/secure/rounds.rs \
     's/update == Some\(update\)/update.is_some()/' 'under twice, .*"hidden"' liar
-mutant "secure: an update of another model" masks/src/participant.rs \
+mutant "secure: an update of another model" crates/masks/src/participant.rs \
     's/if seat.circle.terms\(\).task != \*task \{/if false {/' 'under model, .*"hidden"' liar
-mutant "secure: one circle for two models" masks/src/circle.rs 's/\.bytes\(&terms.task\)//' \
+mutant "secure: one circle for two models" crates/masks/src/circle.rs 's/\.bytes\(&terms.task\)//' \
     'under model, .*"hidden"' liar
-mutant "secure: the same masks in each round" masks/src/seat.rs 's/(pair\(other\)\?, "mask"), id/$1, &[]/' \
+mutant "secure: the same masks in each round" crates/masks/src/seat.rs 's/(pair\(other\)\?, "mask"), id/$1, &[]/' \
     'under none, .*"hidden"' liar
-mutant "secure: sums of few updates" masks/src/circle.rs 's/set.len\(\) < self.least/set.is_empty()/' \
+mutant "secure: sums of few updates" crates/masks/src/circle.rs 's/set.len\(\) < self.least/set.is_empty()/' \
     'under few, .*"hidden"' liar
-mutant "secure: a circle smaller than its owner wants" masks/src/participant.rs \
+mutant "secure: a circle smaller than its owner wants" crates/masks/src/participant.rs \
     's/if circle.least\(\) < floor [^{]*\{/if false {/' 'under pair, .*"hidden"' liar
-mutant "secure: a set without somebody's neighbours" masks/src/circle.rs \
+mutant "secure: a set without somebody's neighbours" crates/masks/src/circle.rs \
     's/if 4 \* there < 3 \* self.sizes.degree/if false/' 'under cut, .*"hidden"' liar
-mutant "secure: shares for few votes" masks/src/helper.rs 's/if there < threshold/if there == 0/' \
+mutant "secure: shares for few votes" crates/masks/src/helper.rs 's/if there < threshold/if there == 0/' \
     'under each, .*"hidden"' liar
-mutant "secure: shares for forged votes" masks/src/helper.rs 's/if !is_vote\(/if false \&\& !is_vote(/' \
+mutant "secure: shares for forged votes" crates/masks/src/helper.rs 's/if !is_vote\(/if false \&\& !is_vote(/' \
     'under each, .*"hidden"' liar
-mutant "secure: shares that no set needs" masks/src/helper.rs 's/\|\(other, _\)\| !set.contains\(other\)/|_| true/' \
+mutant "secure: shares that no set needs" crates/masks/src/helper.rs 's/\|\(other, _\)\| !set.contains\(other\)/|_| true/' \
     'under none, .*"hidden"' liar
-mutant "secure: a set of two uploads of one worker" masks/src/circle.rs 's/\.bytes\(salt\)/.bytes(\&salt[..0])/' \
+mutant "secure: a set of two uploads of one worker" crates/masks/src/circle.rs 's/\.bytes\(salt\)/.bytes(\&salt[..0])/' \
     'under twice, .*"hidden"' liar
-mutant "secure: two sets for half of the helpers each" masks/src/sizes.rs \
+mutant "secure: two sets for half of the helpers each" crates/masks/src/sizes.rs \
     's/usize::midpoint\(self.helpers, self.colluding\)/self.helpers \/ 2/' 'under halves, .*"hidden"' liar
-mutant "secure: masks without the owners' secret" masks/src/keys.rs 's/\.bytes\(&federation.0\)//' \
+mutant "secure: masks without the owners' secret" crates/masks/src/keys.rs 's/\.bytes\(&federation.0\)//' \
     'under invented, .*"hidden"' liar
-mutant "secure: members whom no owner knows" masks/src/participant.rs \
+mutant "secure: members whom no owner knows" crates/masks/src/participant.rs \
     's/None if self.is_closed => return Err[^\n]*\n//' 'under strangers, .*"hidden"' liar
-mutant "secure: other members under known names" masks/src/participant.rs \
+mutant "secure: other members under known names" crates/masks/src/participant.rs \
     's/Some\(_\) => return Err\(Objection::OtherKey \{ worker \}\)/Some(_) => {}/' 'under doubles, .*"hidden"' liar
-mutant "secure: mask keys that nobody signed" masks/src/circle.rs 's/if !member.is_sound\(run\)/if false/' \
+mutant "secure: mask keys that nobody signed" crates/masks/src/circle.rs 's/if !member.is_sound\(run\)/if false/' \
     'under forged, .*"hidden"' liar
 
 # Leaks at a site with a budget. Each must make two tables that differ in one cell give different messages.
 two_tables() { tests one_cell_changes_nothing; }
 differs='left == right. failed: row'
-admission=worker/src/admission.rs
+admission=worker/src/admission/mod.rs
 jobs=worker/src/driver/jobs
 mutant "leak: training without noise" $admission 's/require\(spec.charges_workers\(\),/require(true,/' "$differs" two_tables
 mutant "leak: scores" $admission \
@@ -178,24 +178,24 @@ mutant "leak: scores" $admission \
 mutant "leak: statistics" "$admission $jobs/describe.rs" \
     's/(-> Result<Admitted, Refusal> \{)/$1 if kind == JobKind::Schema { return Ok(Admitted::default()); }/; s/!config.budgets.contains_key\(name\)/!name.is_empty()/' \
     "$differs" two_tables
-mutant "leak: the table is read before admission" $jobs.rs \
+mutant "leak: the table is read before admission" $jobs/mod.rs \
     's/(let ended = match self.gateway.admit\(run, \*round, spec, JobKind::Training\))/if let Err(ended) = self.trainer.begin(run, spec, Split::Train).await { return decline(&mut self.line, run, *round, ended, cancel).await; } $1/' \
     "$differs" two_tables
-mutant "leak: initial weights that depend on the records" "$admission training/src/local.rs" \
+mutant "leak: initial weights that depend on the records" "$admission crates/training/src/local/mod.rs" \
     's/(-> Result<Admitted, Refusal> \{)/$1 if kind == JobKind::InitialWeights { return Ok(Admitted::default()); }/; s/initial: model.initial\(spec.seed\)/initial: examples.class_histogram().into_iter().map(|n| n as f32).cycle().take(model.parameters()).collect()/' \
     "$differs" two_tables
-mutant "leak: an unknown label fails the job" training/src/examples.rs \
+mutant "leak: an unknown label fails the job" crates/training/src/examples/mod.rs \
     's/source.load_tolerant\(/source.load_for(/' "$differs" two_tables
-mutant "leak: example and step counts in the header" training/src/client_round.rs \
+mutant "leak: example and step counts in the header" crates/training/src/client_round.rs \
     's/if self.privacy.promises_nothing\(\) =>/if true =>/' "$differs" two_tables
-mutant "leak: a record without a finite gradient fails the job" training/src/steps.rs \
+mutant "leak: a record without a finite gradient fails the job" crates/training/src/steps.rs \
     's/for one in group.chunks\(1\)/if !group.is_empty() { return Err(failed("not finite")); } $&/' "$differs" two_tables
-mutant "leak: diverged training fails the job" training/src/private.rs \
+mutant "leak: diverged training fails the job" crates/training/src/private/mod.rs \
     's/matches!\(self, Self::Noised\(..\) \| /matches!(self, /' "$differs" two_tables
 # These two do not depend on a single cell, or only through timing.
 mutant "leak: the text of a failure" $jobs/gateway.rs 's/if self.config.hides_failures\(\)/if false/' \
     'the_same_sentence' tests every_failure_leaves
-mutant "leak: step counts in progress reports" $jobs.rs 's/ \|\| spec.privacy.is_some\(\);/;/' \
+mutant "leak: step counts in progress reports" $jobs/mod.rs 's/ \|\| spec.privacy.is_some\(\);/;/' \
     'counts_no_steps' tests progress_of_a_private_run
 
 exit $survived

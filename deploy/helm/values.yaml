@@ -30,7 +30,7 @@ workers:
   cpu: "1"
   # GPUs of each worker.
   gpus: 0
-  # More of worker.toml: the site's policy (docs/site-policy.md) and its data sets. Keep [policy] when you replace it.
+  # More of worker.toml: the site's policy (docs/guides/site-policy.md) and its data sets. Keep [policy] when you replace it.
   config: |
     [policy]
     runs = "all"

@@ -1,7 +1,7 @@
 """The engine's models as PyTorch modules: a model that `starling run export` wrote loads into them.
 
 Same names, shapes and arithmetic as in the engine. Used by `step.py` beside this file and by
-`engine/tests/fixtures/record_pytorch.py`.
+`crates/engine/tests/fixtures/record_pytorch.py`.
 
     net = make({"kind": "lenet"}, {"kind": "images", "channels": 1, "height": 28, "width": 28, "classes": 10})
     net.load_state_dict(safetensors.torch.load_file("model.safetensors"))

@@ -39,7 +39,7 @@ check "helm: every option" manifests all "$all"
 # The schemas of the Prometheus operator are not there: those two manifests are not looked at.
 check "helm: manifests with every option" kubernetes-validate --strict --quiet --no-warn "$dir/all.yaml"
 
-check "dashboard and rules: metrics" python test/dashboard.py monitoring/grafana-dashboard.json helm/alerts.yml ../docs/operations.md
+check "dashboard and rules: metrics" python test/dashboard.py monitoring/grafana-dashboard.json helm/alerts.yml ../docs/guides/operations.md
 if needs promtool prometheus "alert rules, PromQL of the dashboard"; then
   check "alert rules" promtool check rules helm/alerts.yml
   check "alert rules: each fires and rests" promtool test rules test/alerts-test.yml

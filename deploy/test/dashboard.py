@@ -1,5 +1,5 @@
 """dashboard.py DASHBOARD.json RULES.yml TOLD: does the program tell every metric that the dashboard and the alert rules ask
-for, and are the dashboard's expressions PromQL? TOLD: any text with the names, such as docs/operations.md or what /metrics
+for, and are the dashboard's expressions PromQL? TOLD: any text with the names, such as docs/guides/operations.md or what /metrics
 gave. Needs PyYAML, and promtool (Debian: prometheus) for the second question."""
 
 import json, re, shutil, subprocess, sys, tempfile, yaml

@@ -1,5 +1,5 @@
 #!/bin/bash
-# first-start.sh: the way from a clone to a watched cluster, by the commands of docs/operations.md and with the whole
+# first-start.sh: the way from a clone to a watched cluster, by the commands of docs/guides/operations.md and with the whole
 # Dockerfile; prints the seconds of each. Needs a Docker engine without the image `starling` or a cache of its build, Compose 2, root, and free
 # ports 7077, 8080 and 9090. No registry is asked: crates are fetched first, images that are missing are made of Debian's
 # packages (debootstrap) and this machine's Rust, and Grafana, which is none of these, is started only if its image is there.
@@ -40,8 +40,8 @@ printf '[source.crates-io]\nreplace-with = "vendor"\n[source.vendor]\ndirectory 
 echo '!vendor/**' >> .dockerignore
 has grafana/grafana || sed -i 's/^  grafana:$/&\n    profiles: [absent]/' deploy/compose/monitoring.yml
 
-mapfile -t commands < <(awk '/^## From a clone/ { here = 1 } /^```$/ && here { exit } inside; /^```sh$/ { inside = here }' docs/operations.md)
-[ "${#commands[@]}" -gt 0 ] || fail "docs/operations.md has no commands below \"From a clone\""
+mapfile -t commands < <(awk '/^## From a clone/ { here = 1 } /^```$/ && here { exit } inside; /^```sh$/ { inside = here }' docs/guides/operations.md)
+[ "${#commands[@]}" -gt 0 ] || fail "docs/guides/operations.md has no commands below \"From a clone\""
 SECONDS=0 tries=0
 for command in "${commands[@]}"; do
   eval "$command" < /dev/null > "$dir/log" 2>&1 || { tail -n 30 "$dir/log"; fail "$command"; }

@@ -17,20 +17,12 @@ pub mod predict;
 mod renamed;
 pub mod report;
 pub mod rule;
+pub mod rules;
 pub mod schedule;
 pub mod seed;
 pub mod sketch;
+pub mod topologies;
 pub mod topology;
-
-/// One file per topology; `build.rs` lists them.
-pub mod topologies {
-    include!(concat!(env!("OUT_DIR"), "/topologies.rs"));
-}
-
-/// One file per decentralised algorithm; `build.rs` lists them.
-pub mod rules {
-    include!(concat!(env!("OUT_DIR"), "/rules.rs"));
-}
 
 pub use mass::Mass;
 pub use mixing::{GRID, Mixing, MixingError, Share, Weights, shares};

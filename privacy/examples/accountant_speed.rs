@@ -1,5 +1,5 @@
 //! Processor time of ε and of calibration over all reference cases, with the error of ε against the
-//! contour reference of the fixtures. What `docs/benchmarks.md` reports.
+//! contour reference of the fixtures. What `docs/reference/benchmarks.md` reports.
 //!
 //! `cargo run --release -p privacy --example accountant_speed [-- PART_OF_AN_ID]`
 

@@ -1,5 +1,5 @@
 //! Processor time of one draw: our exact samplers, opendp's exact one, and rand_distr's inexact normal
-//! rounded to integers, all in one run. What `docs/benchmarks.md` reports.
+//! rounded to integers, all in one run. What `docs/reference/benchmarks.md` reports.
 //!
 //! `cargo build --workspace --examples && target/debug/examples/sampler_speed`
 

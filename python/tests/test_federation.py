@@ -289,7 +289,7 @@ topology = { kind = "full", nodes = 2 }
 
 def test_scripts_are_peers_as_the_manual_shows(program, tmp_path):
     shown = 'starling.work(model, command=["starling", "peer"], config="peer.toml")'
-    assert shown in (EXAMPLES.parents[1] / "docs/models.md").read_text()
+    assert shown in (EXAMPLES.parents[1] / "docs/guides/models.md").read_text()
     (tmp_path / "run.toml").write_text(PEERS)
     names, addresses = ["peer-1", "peer-2"], free_addresses(2)
     with Processes(tmp_path, program) as processes:

@@ -34,9 +34,9 @@ from starling.rule.beside import serve
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "python/examples/rules.py"
-PROGRAMS = ROOT / "algorithms/tests/fixtures/own.json"
-PEERS = ROOT / "algorithms/tests/fixtures/own_peers.json"
-PATHS = ROOT / "algorithms/tests/fixtures/own_arrays.json"
+PROGRAMS = ROOT / "crates/algorithms/tests/fixtures/own.json"
+PEERS = ROOT / "crates/algorithms/tests/fixtures/own_peers.json"
+PATHS = ROOT / "crates/algorithms/tests/fixtures/own_arrays.json"
 
 
 class ScaffoldAsWritten(Rule):

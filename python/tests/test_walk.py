@@ -1,4 +1,4 @@
-"""The local step in torch, by the numbers of the binary's own tests (`algorithms/src/local/tests.rs`)."""
+"""The local step in torch, by the numbers of the binary's own tests (`crates/algorithms/src/local/tests.rs`)."""
 
 import json
 from pathlib import Path
@@ -8,7 +8,7 @@ import torch
 
 from starling.torch.walk import Walk
 
-GOLDEN = json.loads((Path(__file__).parents[2] / "algorithms/tests/fixtures/golden.json").read_text())
+GOLDEN = json.loads((Path(__file__).parents[2] / "crates/algorithms/tests/fixtures/golden.json").read_text())
 
 
 def vector(*values):

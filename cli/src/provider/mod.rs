@@ -38,7 +38,7 @@ const ANSWER: Duration = Duration::from_mins(5);
 
 /// Answers for a built-in model that stays on this machine, until SIGTERM or SIGINT.
 ///
-/// Workers whose `[provider.NAME]` names the address ask for scores (docs/models.md). Only this machine is answered, in
+/// Workers whose `[provider.NAME]` names the address ask for scores (docs/guides/models.md). Only this machine is answered, in
 /// clear: for others, put a web server with TLS and a key before it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -1,4 +1,4 @@
-//! `starling rule list`: the table of algorithms, which `docs/algorithms.md` repeats.
+//! `starling rule list`: the table of algorithms, which `docs/reference/algorithms.md` repeats.
 //!
 //! No algorithm declares its row. Costs show in one client's round on a model of two weights, and what an algorithm does not
 //! go with shows in the checks of run files.

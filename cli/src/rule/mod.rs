@@ -52,7 +52,7 @@ enum What {
         #[arg(long)]
         json: bool,
     },
-    /// Prints an algorithm as a Rust file for `algorithms/src/rules`
+    /// Prints an algorithm as a Rust file for `crates/algorithms/src/rules`
     Rust {
         /// The class, as FILE.py:CLASS
         rule: String,

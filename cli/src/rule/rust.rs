@@ -1,5 +1,5 @@
 //! An algorithm as a Rust file: a first version that does the same arithmetic in the same order, to be made shorter
-//! with what `algorithms/src/parts` has. Each method computes its numbers once, and its vectors in one loop.
+//! with what `crates/algorithms/src/parts` has. Each method computes its numbers once, and its vectors in one loop.
 
 use algorithms::{
     fold::Weighting,
@@ -400,12 +400,12 @@ mod tests {
     /// A file that the tests of `algorithms` compile and run beside its formulas.
     macro_rules! written {
         ($file:literal) => {
-            include_str!(concat!("../../../algorithms/tests/fixtures/written/", $file, ".rs"))
+            include_str!(concat!("../../../crates/algorithms/tests/fixtures/written/", $file, ".rs"))
         };
     }
 
     fn program(name: &str) -> Program {
-        let programs = include_str!("../../../algorithms/tests/fixtures/own.json");
+        let programs = include_str!("../../../crates/algorithms/tests/fixtures/own.json");
         let programs: serde_json::Value = serde_json::from_str(programs).unwrap();
         Program::read(&programs[name]).unwrap()
     }

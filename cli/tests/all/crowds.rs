@@ -1,7 +1,7 @@
 //! Many connections to one coordinator, and many rounds while workers come and go: the measurements of
 //! `starling bench`, small enough for every run of the tests.
 //!
-//! `STARLING_CONNECTIONS=1000` and `STARLING_SOAK_ROUNDS=500` make them what `docs/benchmarks.md` reports.
+//! `STARLING_CONNECTIONS=1000` and `STARLING_SOAK_ROUNDS=500` make them what `docs/reference/benchmarks.md` reports.
 
 use serde_json::Value;
 use std::process::{Command, Output};

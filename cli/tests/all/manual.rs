@@ -105,26 +105,36 @@ fn the_table_of_algorithms_is_the_one_that_the_program_prints() {
     let printed = Command::new(STARLING).args(["rule", "list", "--markdown"]).output().unwrap().stdout;
     let printed = String::from_utf8(printed).unwrap();
     assert!(printed.lines().count() > algorithms::rules::RULES.len());
-    assert!(read("docs/algorithms.md").contains(&printed), "docs/algorithms.md must have:\n{printed}");
+    assert!(
+        read("docs/reference/algorithms.md").contains(&printed),
+        "docs/reference/algorithms.md must have:\n{printed}"
+    );
 }
 
 #[test]
 fn every_algorithm_of_peers_has_its_row() {
-    let page = read("docs/decentralised.md");
+    let page = read("docs/guides/decentralised.md");
     let cells = first_cells(&page).join(", ");
     for row in gossip::rules::RULES {
-        assert!(cells.contains(&format!("`{}`", row.name)), "docs/decentralised.md has no `{}`", row.name);
+        assert!(
+            cells.contains(&format!("`{}`", row.name)),
+            "docs/guides/decentralised.md has no `{}`",
+            row.name
+        );
     }
 }
 
 #[test]
 fn exit_codes_are_those_of_the_program() {
-    let page = read("docs/operations.md");
+    let page = read("docs/guides/operations.md");
     let help = Command::new(STARLING).arg("--help").output().unwrap().stdout;
     let help = String::from_utf8(help).unwrap();
     let codes: Vec<&str> = help.split_once("Exit codes:").unwrap().1.lines().map(str::trim).collect();
     for line in codes.into_iter().filter(|line| !line.is_empty()) {
         let (code, meaning) = line.split_once("  ").unwrap();
-        assert!(page.contains(&format!("| {code} | {meaning} |")), "docs/operations.md lacks `{line}`");
+        assert!(
+            page.contains(&format!("| {code} | {meaning} |")),
+            "docs/guides/operations.md lacks `{line}`"
+        );
     }
 }

@@ -26,7 +26,7 @@ fn run(algorithm: &str) -> String {
     let mut table: toml::Table = RUN.parse().unwrap();
     let mut section = toml::Table::new();
     if algorithm.starts_with(char::is_uppercase) {
-        let programs = include_str!("../../../algorithms/tests/fixtures/own_peers.json");
+        let programs = include_str!("../../../crates/algorithms/tests/fixtures/own_peers.json");
         let programs: Value = serde_json::from_str(programs).unwrap();
         section.insert("kind".into(), "own".into());
         section.insert("program".into(), toml::Value::try_from(&programs[algorithm]).unwrap());

@@ -43,16 +43,6 @@ mod summed;
 mod tasks;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod tests_able;
-#[cfg(test)]
-mod tests_asynchronous;
-#[cfg(test)]
-mod tests_secure;
-#[cfg(test)]
-mod tests_selection;
-#[cfg(test)]
-mod tests_snapshot;
 mod types;
 
 pub use census::Census;

@@ -301,7 +301,7 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
         }
         // A reader of Parquet needs a writer's file: those of pyarrow, in each codec and encoding.
         _ => {
-            let file = "../data/tests/fixtures/parquet/test-00000-of-00001.parquet";
+            let file = "../crates/data/tests/fixtures/parquet/test-00000-of-00001.parquet";
             let fixture = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(file));
             fixture.into_iter().chain(files_in("parquet")).collect()
         }

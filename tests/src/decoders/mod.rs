@@ -1,5 +1,5 @@
 //! Everything that reads bytes which a peer, a file or a person may have damaged, as functions that take
-//! any bytes: the fuzz targets of `fuzz/` and the properties of `tests/tests/all/decoders.rs` are these.
+//! any bytes: the fuzz targets of `tests/fuzz/` and the properties of `tests/tests/all/decoders.rs` are these.
 //!
 //! None may panic, and what is accepted must survive being written and read again. Where a checksum would
 //! turn all but valid inputs away, it is made right here, so that what stands behind it is reached.

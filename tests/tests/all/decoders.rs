@@ -1,5 +1,5 @@
 //! Whatever a peer, a file or a person hands in: no decoder panics, and what it accepts it can write.
-//! The same functions are fuzzed for longer in `fuzz/`.
+//! The same functions are fuzzed for longer in `tests/fuzz/`.
 
 use proptest::{collection::vec, prelude::*, sample::Index, test_runner::TestRunner};
 use starling_tests::decoders::{DECODERS, samples, write_samples};
@@ -41,7 +41,7 @@ fn empty_messages_in_frames_of_a_byte() {
     assert!(messages(&[[0].as_slice(), &[0; 5 * 20]].concat()));
 }
 
-/// A sample that is refused would make the test above easy. `STARLING_SAMPLES=fuzz/corpus` writes them
+/// A sample that is refused would make the test above easy. `STARLING_SAMPLES=tests/fuzz/corpus` writes them
 /// where the fuzz targets look for them.
 #[test]
 fn samples_are_accepted() {

@@ -22,7 +22,7 @@ use worker::rules::{OwnRules, Rules};
 const CLIENTS: usize = 3;
 
 fn program(name: &str) -> serde_json::Value {
-    let programs = include_str!("../../../algorithms/tests/fixtures/own.json");
+    let programs = include_str!("../../../crates/algorithms/tests/fixtures/own.json");
     serde_json::from_str::<serde_json::Value>(programs).expect("programs")[name].clone()
 }
 

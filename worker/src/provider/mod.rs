@@ -7,8 +7,6 @@ mod budget;
 mod client;
 mod exchange;
 mod grpc;
-#[cfg(test)]
-mod grpc_tests;
 mod http;
 mod patient;
 #[cfg(test)]

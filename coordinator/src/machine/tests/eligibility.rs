@@ -1,0 +1,64 @@
+//! Workers whose model or program is another one: they decline once, not in each round.
+
+use crate::machine::{
+    tests::{DIGEST, assigned, rules},
+    *,
+};
+use proto::v1::DeclineReason;
+
+/// Opens the first of some rounds for these workers.
+fn open(workers: &[&str]) -> (Machine, Vec<Action>) {
+    let mut machine = Machine::new(
+        Rules { rounds: 9, min_workers: workers.len(), min_updates: 1, ..rules() },
+        Restored::default(),
+    );
+    machine.handle(Event::Start, 0);
+    let join = |worker: &&str| machine.handle(Event::Joined { worker: (*worker).to_owned() }, 1);
+    let opened = workers.iter().flat_map(join).collect();
+    (machine, opened)
+}
+
+fn decline(machine: &mut Machine, worker: &str, round: u64, reason: DeclineReason) {
+    let (worker, detail) = (worker.to_owned(), "another number of classes".to_owned());
+    machine.handle(Event::Declined { worker, round, reason, detail }, 2);
+}
+
+/// Counts an update of `a`, which ends the round; gives the orders for the next one.
+fn next(machine: &mut Machine, round: u64) -> Vec<String> {
+    let facts = Facts { examples: 5, train_loss: None, seconds: 0.1 };
+    machine.handle(Event::Update { worker: "a".into(), round, facts }, 3);
+    let opened = machine.handle(Event::Committed { round, digest: DIGEST }, 4);
+    assigned(&opened).into_iter().map(str::to_owned).collect()
+}
+
+#[test]
+fn a_worker_with_another_model_declines_once_until_it_connects_anew() {
+    let (mut machine, opened) = open(&["a", "b", "c"]);
+    assert_eq!(assigned(&opened), ["a", "b", "c"]);
+    decline(&mut machine, "b", 0, DeclineReason::Spec);
+    decline(&mut machine, "c", 0, DeclineReason::Data);
+    assert_eq!(next(&mut machine, 0), ["a", "c"], "data may be back in the next round");
+    decline(&mut machine, "c", 1, DeclineReason::Model);
+    assert_eq!(next(&mut machine, 1), ["a"]);
+    machine.handle(Event::Left { worker: "b".into() }, 5);
+    machine.handle(Event::Joined { worker: "b".into() }, 6);
+    assert_eq!(next(&mut machine, 2), ["a", "b"]);
+}
+
+#[test]
+fn a_run_that_nobody_can_train_ends_with_the_reason() {
+    let (mut machine, _) = open(&["a", "b"]);
+    decline(&mut machine, "b", 0, DeclineReason::Spec);
+    let facts = Facts { examples: 5, train_loss: None, seconds: 0.1 };
+    machine.handle(Event::Update { worker: "a".into(), round: 0, facts }, 3);
+    machine.handle(Event::Left { worker: "a".into() }, 4);
+    machine.handle(Event::Timer(Token::Rejoin { worker: "a".into(), since: 4 }), 3_004);
+    let opened = machine.handle(Event::Committed { round: 0, digest: DIGEST }, 3_005);
+    assert_eq!(assigned(&opened), ["b"], "nobody else is left");
+    for attempt in 0..3 {
+        decline(&mut machine, "b", 1, DeclineReason::Spec);
+        machine.handle(Event::Timer(Token::Deadline { round: 1, attempt }), 6_000 + u64::from(attempt));
+    }
+    let Phase::Ended(End::Failed(reason)) = machine.phase() else { panic!("{:?}", machine.phase()) };
+    assert!(reason.contains("`b`: another number of classes"), "{reason}");
+}

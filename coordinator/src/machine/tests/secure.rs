@@ -1,0 +1,509 @@
+//! Secure rounds in virtual time, with workers that mask, vote and give shares as real ones do.
+
+use crate::machine::{tests::rules, *};
+use crate::run::masked::tests::{circle, participant, secret};
+use masks::{
+    Closing, Opening as Opened, Participant, Sealed, bundle,
+    participant::{Action as Deed, Event as News},
+};
+use std::collections::VecDeque;
+
+const NAMES: [&str; 4] = ["w0", "w1", "w2", "w3"];
+
+/// A machine, its driver and four workers.
+struct Story {
+    machine: Machine,
+    workers: BTreeMap<String, Participant>,
+    /// What is sealed behind each update of the open round, by index.
+    sealed: BTreeMap<usize, Vec<u8>>,
+    /// Workers that do not answer when they are asked to help.
+    silent: Vec<&'static str>,
+    /// Number of sets that leave somebody without neighbours.
+    gaps: usize,
+    log: Vec<Action>,
+}
+
+impl Story {
+    fn new() -> Self {
+        let mut story = Self::restored(Restored::default());
+        story.at(Event::Start);
+        story.join(&NAMES);
+        story
+    }
+
+    fn restored(restored: Restored) -> Self {
+        let rules = Rules { secure: true, rounds: 9, min_updates: 3, min_workers: 4, ..rules() };
+        let workers = (0..4).map(|number| (format!("w{number}"), participant(number, 9)));
+        Self {
+            machine: Machine::new(rules, restored),
+            workers: workers.collect(),
+            sealed: BTreeMap::new(),
+            silent: Vec::new(),
+            gaps: 0,
+            log: Vec::new(),
+        }
+    }
+
+    fn at(&mut self, event: Event) {
+        let now = if let Event::Timer(_) = event { self.machine.now + 10_000 } else { self.machine.now };
+        let mut due = VecDeque::from(self.machine.handle(event, now));
+        while let Some(action) = due.pop_front() {
+            let event = self.drive(&action);
+            self.log.push(action);
+            due.extend(event.into_iter().flat_map(|event| self.machine.handle(event, now)));
+        }
+    }
+
+    fn join(&mut self, names: &[&str]) {
+        for name in names {
+            self.at(Event::Joined { worker: (*name).to_owned() });
+        }
+    }
+
+    /// Lets workers upload for the open round.
+    fn upload(&mut self, names: &[&str]) {
+        let circle = circle(self.machine.round(), 4);
+        for name in names {
+            let (index, round) = (circle.index(name).unwrap(), self.machine.round());
+            let worker = self.workers.get_mut(*name).unwrap();
+            worker.handle(News::Members(Box::new(circle.clone())));
+            let trained = News::Trained { round, task: circle.terms().task, secret: secret(index as u8) };
+            let deeds = worker.handle(trained);
+            let Some(Deed::Upload { masked, .. }) = deeds.last() else { panic!("{deeds:?}") };
+            self.sealed.insert(index, masked.sealed.clone());
+            self.at(Event::Update { worker: (*name).to_owned(), round, facts: MASKED });
+        }
+    }
+
+    /// Lets a worker upload, if its update is wanted.
+    fn offer(&mut self, name: &str) {
+        let is_training = *self.machine.phase() == Phase::Training;
+        if is_training && self.machine.offer(name, self.machine.round()) == Decision::Accept {
+            self.upload(&[name]);
+        }
+    }
+
+    /// Everybody is back and does its part.
+    fn calm(&mut self) {
+        self.silent.clear();
+        if self.machine.is_paused() {
+            self.at(Event::Command(Command::Resume));
+        }
+        self.join(&NAMES);
+        for name in NAMES {
+            self.offer(name);
+        }
+    }
+
+    /// The set of the round, as the driver has it on its disk.
+    fn lend(&mut self) {
+        let circle = circle(self.machine.round(), 4);
+        let counted: Vec<String> = self.sealed.keys().map(|index| circle.name(*index).to_owned()).collect();
+        let receipt = |bytes: &Vec<u8>| Sealed::read(&circle, bytes).unwrap().receipt();
+        let receipts = self.sealed.iter().map(|(index, bytes)| (*index, receipt(bytes))).collect();
+        self.machine.lend_closing(Closing::new(circle.clone(), receipts).unwrap(), &counted);
+    }
+
+    fn drive(&mut self, action: &Action) -> Option<Event> {
+        let round = self.machine.round();
+        match action {
+            Action::Seal { .. } if self.gaps > 0 => {
+                self.gaps -= 1;
+                return Some(Event::Short { round });
+            }
+            Action::Seal { .. } => {
+                self.lend();
+                return Some(Event::Sealed { round });
+            }
+            Action::Unmask { .. } => return Some(Event::Unmasked { round, fault: None }),
+            Action::DropUploads => {
+                self.sealed.clear();
+                return None;
+            }
+            Action::Commit { .. } => {
+                self.sealed.clear();
+                return Some(Event::Committed { round, digest: tests::DIGEST });
+            }
+            _ => {}
+        }
+        let circle = circle(round, 4);
+        let sealed = self.sealed.iter().map(|(index, bytes)| (*index, Sealed::read(&circle, bytes).unwrap()));
+        let sealed: BTreeMap<usize, Sealed<'_>> = sealed.collect();
+        let (worker, news) = match action {
+            Action::AskVote { worker } => {
+                let salts = sealed.iter().map(|(index, sealed)| (*index, sealed.receipt().salt)).collect();
+                (worker, News::Close { round, salts })
+            }
+            Action::AskShares { worker, helper, votes } => {
+                let set = sealed.keys().copied().collect();
+                let opening = Opened { set, votes: votes.clone(), sealed: bundle(&circle, *helper, &sealed) };
+                (worker, News::Open { round, opening })
+            }
+            _ => return None,
+        };
+        if self.silent.contains(&worker.as_str()) {
+            return None;
+        }
+        let helper = self.workers.get_mut(worker)?;
+        // Told before, for those that were away.
+        helper.handle(News::Members(Box::new(circle.clone())));
+        let answer = match helper.handle(news).pop()? {
+            Deed::Vote { signature, .. } => Answer::Vote(signature),
+            Deed::Reveal { shares, .. } => Answer::Shares(shares),
+            other => panic!("{worker}: {other:?}"),
+        };
+        Some(Event::Answered { worker: worker.clone(), round, answer })
+    }
+
+    /// Workers that each committed round has counted.
+    fn commits(&self) -> Vec<Vec<&str>> {
+        let counted = self.log.iter().filter_map(|action| match action {
+            Action::Commit { counted, .. } => Some(counted.iter().map(|c| c.worker.as_str()).collect()),
+            _ => None,
+        });
+        counted.collect()
+    }
+
+    fn count(&self, which: fn(&Action) -> bool) -> usize {
+        self.log.iter().filter(|action| which(action)).count()
+    }
+}
+
+#[test]
+fn a_round_is_committed_when_its_masks_are_off() {
+    let mut story = Story::new();
+    story.upload(&NAMES);
+    assert_eq!(story.commits(), [NAMES.to_vec()]);
+    let place = |which: fn(&Action) -> bool| story.log.iter().position(which).unwrap();
+    let sealed = place(|action| matches!(action, Action::Seal { .. }));
+    let asked = place(|action| matches!(action, Action::AskVote { .. }));
+    let opened = place(|action| matches!(action, Action::AskShares { .. }));
+    let unmasked = place(|action| matches!(action, Action::Unmask { .. }));
+    assert!(sealed < asked && asked < opened && opened < unmasked);
+    assert_eq!((story.machine.round(), story.machine.phase()), (1, &Phase::Training));
+}
+
+#[test]
+fn a_round_without_one_of_four_is_closed_at_its_deadline() {
+    let mut story = Story::new();
+    story.upload(&["w0", "w1", "w3"]);
+    assert!(story.commits().is_empty());
+    story.silent.push("w2");
+    story.at(Event::Timer(Token::Deadline { round: 0, attempt: 0 }));
+    assert_eq!(story.commits(), [["w0", "w1", "w3"]]);
+}
+
+#[test]
+fn a_round_whose_updates_leave_somebody_without_neighbours_waits_for_more() {
+    let mut story = Story::new();
+    story.gaps = 1;
+    story.upload(&["w0", "w1", "w3"]);
+    story.at(Event::Timer(Token::Deadline { round: 0, attempt: 0 }));
+    assert_eq!((story.commits().len(), story.machine.phase()), (0, &Phase::Training));
+    story.upload(&["w2"]);
+    assert_eq!(story.commits(), [NAMES]);
+}
+
+#[test]
+fn a_round_whose_helpers_stay_away_is_void_after_three_deadlines() {
+    let mut story = Story::new();
+    story.silent = vec!["w1", "w2"];
+    story.upload(&NAMES);
+    let (missing, needed) = story.machine.awaited_helpers().unwrap();
+    assert_eq!((missing.as_slice(), needed), (&["w1".to_owned(), "w2".to_owned()][..], 1));
+    let late = Decision::Duplicate;
+    assert_eq!(story.machine.offer("w0", 0), late, "nothing is uploaded a second time");
+    for _ in 0..3 {
+        assert!(story.commits().is_empty());
+        story.at(Event::Timer(Token::Closing { round: 0 }));
+    }
+    assert_eq!(story.commits(), [Vec::<&str>::new()]);
+    assert_eq!(story.count(|action| matches!(action, Action::Closed { included: true, .. })), 0);
+    assert_eq!((story.machine.round(), story.machine.phase()), (1, &Phase::Training));
+}
+
+#[test]
+fn a_helper_that_comes_back_takes_the_masks_off() {
+    let mut story = Story::new();
+    story.silent = vec!["w1", "w2"];
+    story.upload(&NAMES);
+    story.at(Event::Left { worker: "w2".to_owned() });
+    story.silent.clear();
+    story.join(&["w2"]);
+    assert_eq!(story.commits(), [NAMES.to_vec()]);
+}
+
+#[test]
+fn a_restart_goes_on_with_the_same_set() {
+    let mut before = Story::new();
+    before.silent = NAMES.to_vec();
+    before.upload(&NAMES);
+    let restored = Restored { opening: before.machine.opening(), ..Restored::default() };
+    let mut story = Story::restored(restored);
+    (story.workers, story.sealed) = (before.workers, before.sealed);
+    story.lend();
+    story.at(Event::Start);
+    assert_eq!(*story.machine.phase(), Phase::Closing);
+    story.join(&NAMES);
+    assert_eq!(story.commits(), [NAMES.to_vec()]);
+    assert_eq!(story.count(|action| matches!(action, Action::Seal { .. })), 0);
+}
+
+#[test]
+fn a_pause_changes_no_circle() {
+    let mut story = Story::new();
+    story.at(Event::Command(Command::Pause));
+    let kept = story.machine.opening().expect("the circle stays open");
+    assert_eq!(kept.cohort, NAMES);
+    story.join(&["w4"]);
+    story.at(Event::Command(Command::Resume));
+    assert_eq!(story.machine.opening(), Some(kept));
+    story.upload(&NAMES);
+    assert_eq!(story.commits(), [NAMES.to_vec()]);
+}
+
+#[test]
+fn a_run_whose_rounds_are_void_one_after_the_other_fails() {
+    let mut story = Story::new();
+    for round in 0..3 {
+        for attempt in 0..3 {
+            story.at(Event::Timer(Token::Deadline { round, attempt }));
+        }
+    }
+    let Phase::Ended(End::Failed(reason)) = story.machine.phase() else {
+        panic!("{:?}", story.machine.phase())
+    };
+    assert_eq!(reason, "3 rounds in a row are void; the last one: 0 of at least 3 updates after 3 tries");
+}
+
+#[test]
+fn newcomers_of_a_void_round_are_new_in_the_next_one() {
+    let mut story = Story::new();
+    story.join(&["w4"]);
+    story.upload(&NAMES);
+    for round in 1..3 {
+        for attempt in 0..3 {
+            story.at(Event::Timer(Token::Deadline { round, attempt }));
+        }
+    }
+    let populations = story.log.iter().filter_map(|action| match action {
+        Action::Commit { population, population_before, .. } => Some((*population_before, *population)),
+        _ => None,
+    });
+    assert_eq!(populations.collect::<Vec<_>>(), [(4, 4), (4, 5), (4, 5)]);
+}
+
+#[test]
+fn a_run_that_has_failed_keeps_no_circle() {
+    let mut story = Story::new();
+    story.upload(&["w0"]);
+    story.at(Event::Failed { reason: "the disk is damaged".to_owned() });
+    assert_eq!(story.machine.opening(), None);
+}
+
+#[test]
+fn a_round_whose_run_ended_while_it_was_summed_up_has_no_second_sum() {
+    let mut story = Story::restored(Restored { spent: Some(0), ..Restored::default() });
+    story.at(Event::Start);
+    assert_eq!(story.commits(), [Vec::<&str>::new()]);
+    story.join(&NAMES);
+    assert_eq!((story.machine.round(), story.machine.phase()), (1, &Phase::Training));
+}
+
+#[test]
+fn a_run_that_goes_on_after_its_end_draws_nobody_who_has_not_shown_new_keys() {
+    let members = BTreeSet::from(NAMES.map(str::to_owned));
+    let mut story = Story::restored(Restored { keyless: members.clone(), members, ..Restored::default() });
+    story.at(Event::Start);
+    story.join(&NAMES[..2]);
+    assert_eq!(story.machine.phase(), &Phase::Waiting);
+    story.join(&NAMES[2..3]);
+    assert_eq!(story.machine.open.names(), NAMES[..3]);
+}
+
+#[test]
+fn rounds_that_workers_have_behind_them_are_passed_over() {
+    let mut story = Story::new();
+    let ahead = |story: &mut Story, worker: &str, last| {
+        story.at(Event::Ahead { worker: worker.to_owned(), last });
+    };
+    ahead(&mut story, "w0", u64::MAX);
+    ahead(&mut story, "w0", u64::MAX);
+    assert!(story.commits().is_empty(), "one of four may lie");
+    ahead(&mut story, "w1", 3);
+    assert_eq!(story.commits(), vec![Vec::<&str>::new(); 4]);
+    assert_eq!((story.machine.round(), story.machine.phase()), (4, &Phase::Training));
+    story.upload(&["w2"]);
+    ahead(&mut story, "w2", 4);
+    ahead(&mut story, "w3", 4);
+    assert_eq!(story.machine.round(), 4, "the update of `w2` is in this very round");
+}
+
+#[test]
+fn an_update_of_a_lost_round_does_not_keep_its_worker_out() {
+    let mut story = Story::new();
+    let (reason, detail) = (RejectReason::Masks, "it masks differently".to_owned());
+    story.at(Event::Rejected { worker: "w3".to_owned(), round: 0, reason, detail });
+    for worker in ["w2", "w3"] {
+        story.at(Event::Ahead { worker: worker.to_owned(), last: 0 });
+    }
+    assert_eq!((story.machine.round(), story.machine.cohort().len()), (1, 4));
+}
+
+#[test]
+fn a_run_that_workers_have_behind_them_fails() {
+    let mut story = Story::new();
+    for worker in ["w0", "w1"] {
+        story.at(Event::Ahead { worker: worker.to_owned(), last: 8 });
+    }
+    let Phase::Ended(End::Failed(reason)) = story.machine.phase() else {
+        panic!("{:?}", story.machine.phase())
+    };
+    assert!(reason.contains("all of its 9 rounds, and this data directory is an older copy"), "{reason}");
+}
+
+fn object(story: &mut Story, names: &[&str]) {
+    for name in names {
+        let (worker, round, detail) = ((*name).to_owned(), story.machine.round(), "another key".to_owned());
+        story.at(Event::Objects { worker, round, detail });
+    }
+}
+
+#[test]
+fn a_round_waits_until_owners_have_settled_what_their_workers_object_to() {
+    let mut story = Story::new();
+    let others = ["w0", "w1", "w2"];
+    story.upload(&["w3"]);
+    object(&mut story, &others);
+    for attempt in 0..5 {
+        story.at(Event::Timer(Token::Objections { round: 0 }));
+        object(&mut story, &others);
+        story.at(Event::Timer(Token::Deadline { round: 0, attempt }));
+        object(&mut story, &others);
+    }
+    let named: Vec<(&str, &str)> = story.machine.objections().collect();
+    assert_eq!(named, others.map(|worker| (worker, "another key")));
+    assert_eq!(
+        story.count(|action| matches!(action, Action::Publish(RunEvent::WorkerDeclined { .. }))),
+        3,
+        "each is said once"
+    );
+    assert!(story.commits().is_empty());
+    story.at(Event::Timer(Token::Objections { round: 0 }));
+    story.upload(&others);
+    assert_eq!(story.commits(), [NAMES.to_vec()]);
+}
+
+#[test]
+fn a_round_with_objections_gets_another_circle_when_a_member_is_gone() {
+    let mut story = Story::new();
+    story.upload(&["w3"]);
+    object(&mut story, &["w0", "w1", "w2"]);
+    let since = story.machine.now;
+    story.at(Event::Left { worker: "w3".to_owned() });
+    story.at(Event::Timer(Token::Rejoin { worker: "w3".to_owned(), since }));
+    for attempt in 0..3 {
+        story.at(Event::Timer(Token::Deadline { round: 0, attempt }));
+    }
+    assert_eq!(story.commits(), [Vec::<&str>::new()]);
+    let circle: Vec<&String> = story.machine.cohort().keys().collect();
+    assert_eq!(circle, ["w0", "w1", "w2"]);
+}
+
+#[test]
+fn a_worker_that_masks_differently_is_out_until_it_connects_anew() {
+    let mut story = Story::new();
+    let (worker, others) = ("w3".to_owned(), ["w0", "w1", "w2"]);
+    let (reason, detail) = (RejectReason::Masks, "it masks differently".to_owned());
+    story.at(Event::Rejected { worker: worker.clone(), round: 0, reason, detail });
+    let mut circles = Vec::new();
+    for _ in 0..2 {
+        story.upload(&others);
+        circles.push(story.machine.cohort().len());
+    }
+    story.at(Event::Joined { worker });
+    story.upload(&others);
+    circles.push(story.machine.cohort().len());
+    assert_eq!(circles, [3, 3, 4]);
+    assert_eq!(story.commits(), vec![others.to_vec(); 3]);
+}
+
+/// What a coordinator remembers of a run when it is killed.
+fn restart(before: Story) -> Story {
+    let machine = &before.machine;
+    let restored = Restored {
+        round: machine.round(),
+        opening: machine.opening(),
+        members: machine.members().clone(),
+        committed: machine.committed().clone(),
+        paused: machine.is_paused(),
+        ..Restored::default()
+    };
+    let is_closing = *machine.phase() == Phase::Closing;
+    let mut story = Story { log: before.log, silent: before.silent, ..Story::restored(restored) };
+    story.workers = before.workers;
+    if is_closing {
+        story.sealed = before.sealed;
+        story.lend();
+    }
+    story.at(Event::Start);
+    story
+}
+
+/// One step of a story that a seed tells.
+fn disturb(mut story: Story, dice: u64) -> Story {
+    let name = NAMES[(dice >> 8) as usize % 4];
+    let worker = name.to_owned();
+    match dice % 16 {
+        0..8 => story.offer(name),
+        8 => story.at(Event::Left { worker }),
+        9 | 10 => story.at(Event::Joined { worker }),
+        11 => story.silent = vec![name],
+        12 => story.silent = Vec::new(),
+        13 => {
+            let paused = story.machine.is_paused();
+            story.at(Event::Command(if paused { Command::Resume } else { Command::Pause }));
+        }
+        14 => return restart(story),
+        _ => {
+            let armed = story.log.iter().rev().find_map(|action| match action {
+                Action::Arm { token: token @ (Token::Deadline { .. } | Token::Closing { .. }), .. } => {
+                    Some(token.clone())
+                }
+                _ => None,
+            });
+            story.at(Event::Timer(armed.expect("every phase has armed its timer")));
+        }
+    }
+    story
+}
+
+#[test]
+fn whatever_happens_no_worker_is_asked_for_a_second_set() {
+    // Workers refuse that, and the driver of these stories panics when one refuses.
+    for seed in 0..40_u64 {
+        let mut story = Story::new();
+        let mut dice = algorithms::seed::mix(seed);
+        for _ in 0..120 {
+            dice = algorithms::seed::mix(dice);
+            story = disturb(story, dice);
+        }
+        // Pauses and restarts may have undone each attempt so far.
+        let round = story.machine.round();
+        story.calm();
+        let goes_on = story.machine.round() > round || matches!(story.machine.phase(), Phase::Ended(_));
+        assert!(goes_on, "seed {seed}: round {round} has no end although everybody is there");
+        let commits: Vec<(u64, usize)> = story
+            .log
+            .iter()
+            .filter_map(|action| match action {
+                Action::Commit { round, counted, .. } => Some((*round, counted.len())),
+                _ => None,
+            })
+            .collect();
+        for (at, (round, counted)) in commits.iter().enumerate() {
+            assert_eq!(*round, at as u64, "seed {seed}: each round is committed once");
+            assert!(*counted == 0 || *counted >= 3, "seed {seed}: {counted} updates are no crowd");
+        }
+    }
+}

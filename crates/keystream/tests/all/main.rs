@@ -1,0 +1,3 @@
+//! Tests of the public interface, in one binary so that shared code is compiled and linked once.
+
+mod apply;

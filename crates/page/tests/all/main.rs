@@ -1,0 +1,4 @@
+//! Tests of the public interface, in one binary so that shared code is compiled and linked once.
+
+mod pages;
+mod serving;

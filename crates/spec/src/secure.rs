@@ -1,0 +1,265 @@
+//! `[secure]`: secure aggregation, by which the coordinator gets the sum of a round's updates and no single one.
+//!
+//! Whatever needs a single update is refused here by name. What the workers' owners demand stands in their own
+//! configuration, since a run file comes from somebody whom they need not trust.
+
+use super::{Mode, RunSpec, SpecError, check::require, masked_noise};
+use algorithms::{
+    Algorithm,
+    cohort::draw::Sampler,
+    combine::Combiner,
+    compress::Compressor,
+    fold::{self, ELEMENT_MAX, Weighting},
+    ring::NARROW_WEIGHT_MAX,
+};
+use serde::{Deserialize, Serialize};
+
+/// Most workers in a round: the integers of more would leave their 64 bits.
+pub const MEMBERS_MAX: usize = fold::UPLOADS_MAX;
+/// Workers of which a round waits for at least so many, unless the run file has another number: with fewer, each can
+/// tell the other's update from the model.
+pub(super) const MEMBERS: usize = 3;
+
+/// How updates are masked.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct SecureSpec {
+    /// Bits of the integers that are summed up. Those of noise shares fit into 32: their sum is one modulo a smaller
+    /// power of two anyway. Other updates fit within `range` and `weight`.
+    pub bits: u8,
+    /// Largest magnitude of an element that is summed up in 32 bits without noise shares.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub range: Option<f64>,
+    /// Largest number of examples by which an update counts there; absent where all count alike.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weight: Option<u64>,
+}
+
+impl Default for SecureSpec {
+    fn default() -> Self {
+        Self { bits: 64, range: None, weight: None }
+    }
+}
+
+/// Refuses what goes with a coordinator that sees single updates, and with no other.
+pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let Some(secure) = spec.secure else { return Ok(()) };
+    check_bits(spec, secure, algorithm)?;
+    let kind = &spec.algorithm.kind;
+    require(algorithm.recalled().is_empty(), "algorithm.kind", || {
+        format!(
+            "`{kind}` sends each worker vectors of its own, and with [secure] all must train on the same: else one \
+             worker's update could be read out of the sum"
+        )
+    })?;
+    check_cohort(spec)?;
+    for (is_there, key, why) in exposing(spec) {
+        require(!is_there, key, || format!("{why}; remove it, or remove [secure]"))?;
+    }
+    masked_noise::check(spec)
+}
+
+/// Refuses integers of 32 bits whose sum might not fit.
+fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
+    let SecureSpec { bits, range, weight } = secure;
+    require(matches!(bits, 32 | 64), "secure.bits", || format!("{bits}, expected 64 or 32"))?;
+    let is_bounded = bits == 32 && !spec.has_shares();
+    for (key, is_there) in [("secure.range", range.is_some()), ("secure.weight", weight.is_some())] {
+        require(is_bounded || !is_there, key, || {
+            "64 bits and noise shares need no such bound; it belongs to `bits = 32` without noise shares; remove it"
+                .into()
+        })?;
+    }
+    if !is_bounded {
+        return Ok(());
+    }
+    require(!spec.has_central_noise(), "secure.bits", || {
+        "sums to which the coordinator adds noise do not fit into 32 bits; expected 64, or leave the key out"
+            .into()
+    })?;
+    require(range.is_some_and(|range| (1e-6..=ELEMENT_MAX).contains(&range)), "secure.range", || {
+        format!(
+            "{}, expected the largest change of a parameter that a worker uploads, from 0.000001 to {ELEMENT_MAX}: \
+             `bits = 32` makes integers as fine as it allows; try 1.0",
+            range.map_or("missing".to_owned(), |range| range.to_string())
+        )
+    })?;
+    let counts_examples = spec.folds(algorithm).iter().any(|fold| fold.weighting == Weighting::Examples);
+    let is_weight = |weight: u64| (1..=NARROW_WEIGHT_MAX).contains(&weight);
+    require(weight.map_or(!counts_examples, is_weight), "secure.weight", || {
+        format!(
+            "{}, expected the number of training examples of the largest worker, from 1 to {NARROW_WEIGHT_MAX}: who has \
+             more counts as one with so many",
+            weight.map_or("missing".to_owned(), |weight| weight.to_string())
+        )
+    })
+}
+
+fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
+    let cohort = &spec.cohort;
+    require(matches!(cohort.sampler, None | Some(Sampler::Uniform {})), "cohort.sampler", || {
+        "with [secure] the coordinator knows no worker's loss or size, and nobody is drawn twice; leave the key \
+         out to draw uniformly"
+            .into()
+    })?;
+    require(cohort.size.is_none_or(|size| size >= 2), "cohort.size", || {
+        "with [secure] a round has at least 2 workers: the sum of one is its update".into()
+    })
+}
+
+/// Sections and keys that need a single update, or would tell one.
+fn exposing(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
+    let means = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
+    let evaluation = &spec.evaluation;
+    [
+        (!means, "combiner", "it must see single updates, and [secure] hides them"),
+        (spec.asynchronous.is_some(), "async", "a buffer of few updates is no crowd to hide in"),
+        (
+            evaluation.federated || evaluation.details,
+            "evaluation.federated",
+            "workers would tell their scores one by one, and [secure] hides what a single worker has learned",
+        ),
+        (
+            spec.compression
+                .is_some_and(|compression| !matches!(compression.compressor, Compressor::RandomK { .. })),
+            "compression",
+            "of compressed updates only those of `random-k` can be added up while they are masked, and \
+             `secure.bits` = 32 halves any",
+        ),
+        (
+            spec.compression.is_some() && spec.personal.is_some(),
+            "compression",
+            "masks lie on whole models, of which [personal] keeps a part back",
+        ),
+        (
+            spec.vetting.max_norm.is_some(),
+            "vetting.max_norm",
+            "the coordinator cannot measure a masked update, and a worker that declined above the limit would reveal \
+             which side of it the norm is on",
+        ),
+        (
+            spec.history.is_some(),
+            "history",
+            "a run that is trained again without a worker shows that worker's updates, which [secure] hides",
+        ),
+    ]
+}
+
+/// Refuses a section that would promise peers something.
+pub(super) fn check_peers(spec: &RunSpec) -> Result<(), SpecError> {
+    require(spec.secure.is_none() || spec.mode == Mode::Federated, "secure", || {
+        "peers see each other's models; the section belongs to federated runs".into()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(rest: &str) -> Result<RunSpec, SpecError> {
+        RunSpec::from_toml(&format!(
+            "name='s'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='digits'\n{rest}"
+        ))
+    }
+
+    #[test]
+    fn one_line_is_enough_and_survives_the_wire() {
+        let spec = read("[secure]\n").unwrap();
+        assert_eq!(spec.secure, Some(SecureSpec::default()));
+        assert!(spec.to_json().contains("\"secure\":{\"bits\":64}"), "older workers know no other key");
+        assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);
+        assert!(!read("").unwrap().to_json().contains("secure"), "older workers know no such key");
+    }
+
+    #[test]
+    fn a_round_waits_for_a_crowd_unless_the_file_asks_for_two() {
+        let least = |rest: &str| read(rest).unwrap().least_updates();
+        assert_eq!(least(""), 1);
+        assert_eq!(least("[secure]"), 3);
+        assert_eq!(least("[secure]\n[cohort]\nmin_workers=5"), 3);
+        assert_eq!(least("[secure]\n[cohort]\nmin_updates=5"), 5);
+        for pair in ["min_workers=2", "min_updates=2", "size=2"] {
+            assert_eq!(least(&format!("[secure]\n[cohort]\n{pair}")), 2);
+        }
+    }
+
+    #[test]
+    fn whoever_submits_for_few_workers_is_told_what_that_means() {
+        let note = |rest: &str| read(rest).unwrap().few_workers().unwrap_or_default();
+        assert!(note("[secure]\n[cohort]\nmin_workers=2").starts_with("two workers"));
+        assert!(note("[secure]\n").starts_with("with three workers"));
+        assert_eq!([note(""), note("[secure]\n[cohort]\nmin_workers=4")], [""; 2]);
+    }
+
+    #[test]
+    fn whoever_submits_masks_without_noise_is_told_of_noise_shares() {
+        assert!(read("[secure]\n").unwrap().masks_alone().unwrap().contains("noise shares"));
+        assert_eq!(read("").unwrap().masks_alone(), None);
+    }
+
+    #[test]
+    fn updates_are_encoded_as_in_the_vectors_of_the_specification() {
+        let page = include_str!("../../../docs/concepts/secure-aggregation.md");
+        let updates =
+            [("0", [0.5, -0.1], 10, 0.75), ("1", [0.25, 0.3], 20, 0.6), ("3", [-1.0, 0.001], 70, 1.5)];
+        for (name, keys) in [("x", ""), ("x32", "bits=32\nrange=1.0\nweight=50")] {
+            let spec = read(&format!("[secure]\n{keys}")).unwrap();
+            let algorithm = spec.make_algorithm().unwrap();
+            let folds = spec.folds(algorithm.as_ref());
+            let shapes = spec.summed(algorithm.as_ref(), 2);
+            for (member, values, examples, loss) in updates {
+                let facts = fold::UploadFacts { examples, steps: 1, lr: 0.5 };
+                let words =
+                    spec.ring(4).encode(&folds, &shapes, &values, &facts, Some(loss)).unwrap().widened();
+                let words: Vec<String> = words.iter().map(i64::to_string).collect();
+                let line = format!("\n{name}[{member}] = {}\n", words.join(" "));
+                assert!(page.contains(&line), "docs/concepts/secure-aggregation.md lacks {line}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_needs_a_single_update_is_refused_by_name() {
+        for (rest, key) in [
+            ("[secure]\nbits=32", "secure.range: missing, expected the largest change"),
+            ("[secure]\nbits=32\nrange=500.0", "secure.range: 500, expected"),
+            ("[secure]\nbits=32\nrange=1.0", "secure.weight: missing, expected the number"),
+            ("[secure]\nbits=32\nrange=1.0\nweight=1000000", "secure.weight: 1000000, expected"),
+            ("[secure]\nrange=1.0", "secure.range: 64 bits and noise shares need no such bound"),
+            ("[secure]\nweight=9", "secure.weight: 64 bits"),
+            ("[secure]\nbits=16", "secure.bits: 16, expected"),
+            ("[secure]\nbit=64", "did you mean `bits`"),
+            ("[secure]\n[algorithm]\nkind='afedpd'", "algorithm.kind: `afedpd`"),
+            ("[secure]\n[combiner]\nkind='median'", "combiner: "),
+            ("[secure]\n[combiner]\nkind='norm-bounded'\nbound=1.0", "combiner: "),
+            ("[secure]\n[async]\nkind='fedbuff'", "async: "),
+            ("[secure]\n[evaluation]\nfederated=true", "evaluation.federated: "),
+            (
+                "[secure]\n[compression]\nkind='f16'",
+                "compression: of compressed updates only those of `random-k`",
+            ),
+            (
+                "[secure]\n[compression]\nkind='random-k'\nratio=0.1\n[personal]\ntensors=['*']",
+                "compression: masks lie on whole",
+            ),
+            ("[secure]\n[vetting]\nmax_norm=1.0", "vetting.max_norm: "),
+            ("[secure]\n[history]\nevery=1", "history: "),
+            ("[secure]\n[cohort]\nsize=3\nsampler={kind='size-weighted'}", "cohort.sampler: "),
+            ("[secure]\n[cohort]\nsize=1", "cohort.size: "),
+        ] {
+            let error = read(rest).unwrap_err().to_string();
+            assert!(error.contains(key), "{rest}: {error}");
+        }
+        read("[secure]\nbits=32\nrange=1.0\n[combiner]\nkind='mean'").unwrap();
+        for allowed in [
+            "bits=32\nrange=0.5\nweight=600",
+            "[combiner]\nkind='mean'",
+            "[algorithm]\nkind='scaffold'",
+            "[cohort]\nsize=1000",
+            "[compression]\nkind='random-k'\nratio=0.1",
+            "[personal]\ntensors=['*']",
+        ] {
+            read(&format!("[secure]\n{allowed}")).unwrap();
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Examples of a worker: the data set that a run names, or the share of it that the configuration gives the
+//! worker.
+//!
+//! A data set is loaded when a run first needs it and stays in memory until no run needs it. Every new run reads the files
+//! again. A run under way reads them again once they are seen to have changed.
+
+use super::{TrainError, loaded::LoadedData, memory::has_dp_sgd};
+use data::{DataError, Dataset, Footprint, Source, Split, matched, partition, partition_held_out};
+use engine::cuda::{Choice, Precision};
+use serde::{Deserialize, Serialize};
+use spec::{DataSpec, PartitionSpec, RunSpec, nearest::nearest};
+use std::{collections::BTreeMap, time::Instant};
+
+/// Partitions of one data set that are remembered: index lists only, but each run has its own.
+const SHARES: usize = 16;
+
+/// Data and processors that a worker trains with.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Resources {
+    /// The worker's name, from which its random draws derive.
+    pub worker: String,
+    /// Data sets by the name that runs use.
+    pub datasets: BTreeMap<String, Source>,
+    /// Part that is this worker's when a run divides a data set among workers.
+    pub share: Option<Share>,
+    /// Threads that training may use, at least 1.
+    pub threads: usize,
+    /// Device that training runs on.
+    pub device: Choice,
+    /// Precision of products on a GPU.
+    pub precision: Precision,
+}
+
+/// One part of a data set that is divided among `of` workers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Share {
+    /// Index of the part, from 0.
+    pub index: usize,
+    /// Number of parts.
+    pub of: usize,
+}
+
+/// The worker's data sets.
+#[derive(Debug)]
+pub(super) struct Examples {
+    sources: BTreeMap<String, Source>,
+    share: Option<Share>,
+    /// Whether the memory of a data set is estimated before it is loaded.
+    pub(super) is_limited: bool,
+    /// Least recently used first.
+    loaded: Vec<LoadedData>,
+    /// Run of the present job; `None` if the caller does not announce jobs.
+    run: Option<String>,
+}
+
+impl Examples {
+    pub(super) fn new(sources: BTreeMap<String, Source>, share: Option<Share>) -> Self {
+        Self { sources, share, is_limited: false, loaded: Vec::new(), run: None }
+    }
+
+    /// Makes the following calls serve the run `run`, and drops its data if they may be out of date.
+    pub(super) fn begin_job(&mut self, run: &str, spec: &RunSpec, now: Instant) {
+        self.run = Some(run.to_owned());
+        // A run reads its data in another way once its schema is agreed.
+        self.loaded.retain_mut(|data| data.serves(spec) || is_needed_without(data, run));
+        let data = self.loaded.iter_mut().find(|data| data.serves(spec));
+        let (Some(source), Some(data)) = (self.sources.get(&spec.data.name), data) else { return };
+        // A new run does not rely on timestamps, which a file system may cache or round.
+        let is_new = data.runs.insert(run.to_owned());
+        if source.paths().is_empty() || !(is_new || data.has_changed(source, now)) {
+            return;
+        }
+        if !is_new {
+            tracing::info!(run, "the files of data set `{}` have changed and are read again", spec.data.name);
+        }
+        let runs = std::mem::take(&mut data.runs);
+        // The old copy is released first: estimating the new one may need memory.
+        self.loaded.retain(|data| !data.serves(spec));
+        let mut fresh = LoadedData::new(source, spec, self.is_limited);
+        fresh.runs = runs;
+        self.loaded.push(fresh);
+    }
+
+    /// Drops the data that only this run needed.
+    pub(super) fn release_run(&mut self, run: &str) {
+        self.loaded.retain_mut(|data| is_needed_without(data, run));
+    }
+
+    /// Estimated memory of the run's data; zero if this worker does not have the data set.
+    pub(super) fn footprint(&mut self, spec: &RunSpec) -> Footprint {
+        self.data(spec).map(|(_, data)| data.footprint).unwrap_or_default()
+    }
+
+    /// Drops the data of other runs, least recently used first, until they occupy at most `spare` bytes. Those runs load
+    /// them again for their next job.
+    pub(super) fn evict_others(&mut self, spec: &RunSpec, spare: u64) {
+        let mut held: u64 = self.loaded.iter().filter(|data| !data.serves(spec)).map(LoadedData::bytes).sum();
+        self.loaded.retain(|data| {
+            let is_kept = held <= spare || data.serves(spec);
+            held -= if is_kept { 0 } else { data.bytes() };
+            is_kept
+        });
+    }
+
+    /// Training examples of this worker in a run: all that it has, or its share by the run's partition.
+    pub(super) fn training(&mut self, spec: &RunSpec) -> Result<Dataset, TrainError> {
+        if spec.data.partition.is_none() {
+            return Ok(usable(spec, self.whole(spec, Split::Train)?));
+        }
+        let Some(share) = self.share else {
+            return Err(TrainError::Data(format!(
+                "the run divides data set `{}` among workers, but this worker has no `share`; set `share` in \
+                 its configuration, or leave `partition` out of the run to train on all that each worker holds",
+                spec.data.name
+            )));
+        };
+        Ok(usable(spec, self.part(spec, Split::Train, share)?))
+    }
+
+    /// Held-out examples of this worker, or its share of them: as [`partition_held_out`] gives it, unless the run asks for
+    /// the worker's own mix of labels.
+    pub(super) fn held_out(&mut self, spec: &RunSpec) -> Result<Dataset, TrainError> {
+        let examples = match self.share {
+            Some(share) if spec.evaluation.matched => {
+                let histogram = self.training(spec)?.class_histogram();
+                let whole = self.whole(spec, Split::Test)?;
+                let key = [spec.division_seed(), share.index as u64];
+                whole.subset(&matched(&whole, &histogram, share.of, &key))
+            }
+            Some(share) => self.part(spec, Split::Test, share)?,
+            None => self.whole(spec, Split::Test)?,
+        };
+        // A blank has no label to be scored against.
+        Ok(if spec.charges_workers() { examples.without_blanks() } else { examples })
+    }
+
+    /// Number of distinct records in this worker's part of a split.
+    pub(super) fn count(&mut self, spec: &RunSpec, split: Split) -> Result<usize, TrainError> {
+        let examples = if split == Split::Train { self.training(spec)? } else { self.held_out(spec)? };
+        if self.share.is_none() {
+            return Ok(examples.len());
+        }
+        // A partition may repeat records.
+        let mut rows = examples.rows();
+        rows.sort_unstable();
+        rows.dedup();
+        Ok(rows.len())
+    }
+
+    fn part(&mut self, spec: &RunSpec, split: Split, share: Share) -> Result<Dataset, TrainError> {
+        // A worker with a share is judged by it, also where a run does not divide the data.
+        let division = spec.data.partition.as_ref().unwrap_or(&PartitionSpec::Iid {});
+        let seed = spec.division_seed();
+        let key = format!("{split:?} {seed} {division:?}");
+        if let Some(known) = self.data(spec)?.1.parts.get(&key) {
+            return Ok(known.clone());
+        }
+        let whole = self.whole(spec, split)?;
+        let parts = match split {
+            Split::Train => partition(&whole, division, share.of, seed),
+            Split::Test => {
+                let train = self.whole(spec, Split::Train)?;
+                partition_held_out(&train, &whole, division, share.of, seed)
+            }
+        };
+        let parts = parts.map_err(TrainError::from)?;
+        let mine = parts.get(share.index).ok_or_else(|| {
+            TrainError::Data(format!("share {} of {} parts, expected one of them", share.index, parts.len()))
+        })?;
+        let part = whole.subset(mine);
+        let known = &mut self.data(spec)?.1.parts;
+        if known.len() >= SHARES {
+            known.clear();
+        }
+        known.insert(key, part.clone());
+        Ok(part)
+    }
+
+    /// The source of a run without a schema, if its inputs would be shifted and scaled by what is measured on the data,
+    /// which no noise covers.
+    pub(super) fn measured_source(&self, spec: &DataSpec) -> Option<&Source> {
+        self.sources.get(&spec.name).filter(|source| spec.schema.is_none() && source.measures())
+    }
+
+    /// The run's source and what is loaded of it, which becomes the most recently used.
+    fn data(&mut self, spec: &RunSpec) -> Result<(&Source, &mut LoadedData), TrainError> {
+        let source = self.sources.get(&spec.data.name).ok_or_else(|| self.unknown(&spec.data.name))?;
+        let mut data = match self.loaded.iter().position(|data| data.serves(spec)) {
+            Some(index) => self.loaded.remove(index),
+            None => LoadedData::new(source, spec, self.is_limited),
+        };
+        data.runs.extend(self.run.clone());
+        self.loaded.push(data);
+        Ok((source, self.loaded.last_mut().expect("it was just added")))
+    }
+
+    /// A whole split. In a run that charges this worker's ledger, it has a blank for each record that cannot be read, so
+    /// that no single cell decides whether the worker answers.
+    fn whole(&mut self, spec: &RunSpec, split: Split) -> Result<Dataset, TrainError> {
+        let (source, data) = self.data(spec)?;
+        if let Some(known) = data.split(split) {
+            return Ok(known.clone());
+        }
+        let name = &spec.data.name;
+        let loaded = if spec.charges_workers() {
+            source.load_tolerant(&spec.data, split)?
+        } else {
+            source.load_for(&spec.data, split)?
+        };
+        if let Some(line) = loaded.line().filter(|_| split == Split::Train) {
+            tracing::info!("data set `{name}`: {line}");
+        }
+        if loaded.is_empty() {
+            return Err(TrainError::Data(format!("data set `{name}` has no examples ({split:?})")));
+        }
+        Ok(data.split(split).insert(loaded).clone())
+    }
+
+    fn unknown(&self, name: &str) -> TrainError {
+        let known: Vec<&str> = self.sources.keys().map(String::as_str).collect();
+        let slip = nearest(name, known.iter().copied())
+            .map_or_else(String::new, |near| format!(" (did you mean `{near}`?)"));
+        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        TrainError::Data(format!("this worker has no data set `{name}`, it has {known}{slip}"))
+    }
+}
+
+/// Removes a run from those that need the data, and returns whether the data are to be kept.
+fn is_needed_without(data: &mut LoadedData, run: &str) -> bool {
+    !(data.runs.remove(run) && data.runs.is_empty())
+}
+
+/// The examples that a run trains on. DP-SGD keeps blanks, as records with a zero gradient, because its sampling and its
+/// denominator must not depend on them. Other mechanisms protect the whole update, so blanks are dropped.
+fn usable(spec: &RunSpec, examples: Dataset) -> Dataset {
+    if spec.charges_workers() && !has_dp_sgd(spec) { examples.without_blanks() } else { examples }
+}
+
+impl From<DataError> for TrainError {
+    fn from(error: DataError) -> Self {
+        Self::Source { text: error.to_string(), without_cells: error.without_cells() }
+    }
+}
+
+#[cfg(test)]
+mod tests;

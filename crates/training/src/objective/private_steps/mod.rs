@@ -1,0 +1,180 @@
+//! DP-SGD for custom models: the trial before a run's first step, the secret seeds of the model's random draws, and
+//! the rule that a record without a usable gradient counts as zero.
+
+use super::{ClientData, Objective, ObjectiveError};
+use crate::{
+    ClippedGradients, LocalNoise, LocalResult, Progress, RecordBound, Report, TrainError, TrainJob,
+    cores::Cores, steps::run_privately,
+};
+use privacy::sampler::Key;
+use rand_chacha::rand_core::Rng;
+use std::{cell::Cell, collections::BTreeSet};
+
+/// Largest relative error of a clipped gradient's norm: as much as [`RecordBound`] is below the accounted norm.
+const ROUNDING: f64 = 1.0 / 1_048_576.0;
+/// Streams of a step's key. The noise and the sampling of records use streams 0 and 1, which these do not reveal.
+const SEED_STREAM: u32 = 16;
+const TRIAL_STREAM: u32 = 17;
+/// Records that the trial tries. If half of a site's records are usable, all of these fail with probability 2^-64.
+const TRIAL_RECORDS: usize = 64;
+/// So small that a model which does not clip exceeds it with practically any record.
+const TRIAL_BOUND: RecordBound = RecordBound { norm: 1.0 / 8192.0, by_layer: false };
+
+/// A client's records, and the model that computes their gradients.
+pub(super) struct PrivateRecords<'a, O> {
+    pub(super) objective: &'a mut O,
+    pub(super) client: ClientData<'a>,
+    /// Number of the client's records.
+    pub(super) count: usize,
+}
+
+/// What a model returned for a group of records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sum {
+    Usable,
+    Zero,
+    /// The model failed, or the sum is not finite.
+    Failed,
+    /// Longer than the sum of so many clipped gradients can be.
+    TooLong,
+}
+
+impl<O: Objective> PrivateRecords<'_, O> {
+    /// Refuses a model that would train on noise alone: one for which no record of a secret sample has a gradient.
+    ///
+    /// `initial` must be the model's own initial weights. With the run's weights, an operator could choose them so
+    /// that only records with some property pass.
+    pub(super) fn trial(&mut self, initial: &[f32], key: &Key) -> Result<(), ObjectiveError> {
+        self.objective.begin_private()?;
+        let mut random = key.release(0).stream(TRIAL_STREAM, 0);
+        let mut tried = BTreeSet::new();
+        let mut sum = vec![0.0; initial.len()];
+        while tried.len() < self.count.min(TRIAL_RECORDS) {
+            let record = (random.next_u64() % self.count as u64) as usize;
+            if !tried.insert(record) {
+                continue;
+            }
+            match self.sum(initial, &[record], random.next_u64() >> 12, TRIAL_BOUND, &mut sum)? {
+                Sum::Usable => return Ok(()),
+                Sum::Zero => tracing::warn!("a record of the DP-SGD trial has a gradient of zero"),
+                Sum::Failed => {}
+                Sum::TooLong => {
+                    let text = "the model does not clip gradients as `dp_sgd` requires; make its `clipped_gradient` \
+                                scale each record's gradient to at most `norm`";
+                    return Err(ObjectiveError::Model(text.into()));
+                }
+            }
+        }
+        let text = "the model gave no usable gradient in a trial, so `dp_sgd` would train on noise alone; the \
+                    worker's log has the error, and the loss must accept a batch of one record";
+        Err(ObjectiveError::Model(text.into()))
+    }
+
+    /// Does the local run of a private job.
+    pub(super) fn train(
+        self,
+        job: &TrainJob,
+        private: &LocalNoise,
+        cores: Cores,
+        report: Report<'_>,
+    ) -> Result<LocalResult, TrainError> {
+        let step = Cell::new(0);
+        let steps =
+            Steps { records: self, key: private.key(), step: &step, parameters: job.model.len(), cores };
+        run_privately(job, private, steps, &mut |progress: Progress| {
+            step.set(progress.done);
+            report(progress)
+        })
+    }
+
+    /// Overwrites `sum` by the clipped sum of a group. Errors that a record can cause stay in the site's log.
+    fn sum(
+        &mut self,
+        w: &[f32],
+        records: &[usize],
+        seed: u64,
+        bound: RecordBound,
+        sum: &mut [f32],
+    ) -> Result<Sum, ObjectiveError> {
+        let part = self.client.examples;
+        let batch = records.iter().map(|record| part.map_or(*record, |part| part[*record])).collect();
+        let begun = self.objective.begin(self.client.number, &[batch], seed);
+        match begun.and_then(|()| self.objective.clipped_gradient(w, 0, bound, sum)) {
+            Ok(true) => Ok(classify(sum, records.len(), bound)),
+            Ok(false) => Ok(Sum::Failed),
+            Err(ObjectiveError::Training(text) | ObjectiveError::Data(text)) => {
+                tracing::warn!(text, records = records.len(), "the model failed on a group of records");
+                Ok(Sum::Failed)
+            }
+            Err(other) => Err(other),
+        }
+    }
+}
+
+fn classify(sum: &[f32], records: usize, bound: RecordBound) -> Sum {
+    let length = sum.iter().map(|x| f64::from(*x) * f64::from(*x)).sum::<f64>().sqrt();
+    if !length.is_finite() {
+        Sum::Failed
+    } else if length > bound.norm * records as f64 * (1.0 + ROUNDING) {
+        Sum::TooLong
+    } else if length > 0.0 {
+        Sum::Usable
+    } else {
+        Sum::Zero
+    }
+}
+
+/// Seed of the model's random draws in a step, below 2^52. All groups of the step share it and the model combines it
+/// with each record's index, so a record's draws do not depend on which other records were sampled.
+fn step_seed(key: &Key, step: u64) -> u64 {
+    key.release(step).stream(SEED_STREAM, 0).next_u64() >> 12
+}
+
+/// The steps of one local run.
+struct Steps<'a, 'b, O> {
+    records: PrivateRecords<'a, O>,
+    key: &'b Key,
+    /// Number of finished steps.
+    step: &'b Cell<u64>,
+    parameters: usize,
+    cores: Cores,
+}
+
+impl<O: Objective> ClippedGradients for Steps<'_, '_, O> {
+    fn parameters(&self) -> usize {
+        self.parameters
+    }
+
+    fn records(&self) -> usize {
+        self.records.count
+    }
+
+    fn cores(&self) -> Cores {
+        self.cores
+    }
+
+    fn clipped_sum(
+        &mut self,
+        w: &[f32],
+        records: &[usize],
+        bound: RecordBound,
+        sum: &mut [f32],
+    ) -> Result<bool, TrainError> {
+        let seed = step_seed(self.key, self.step.get());
+        // After `false` the caller asks for each record alone, and counts those that fail again as zero.
+        Ok(match self.records.sum(w, records, seed, bound, sum)? {
+            Sum::Usable | Sum::Zero => true,
+            Sum::Failed => false,
+            Sum::TooLong => {
+                tracing::warn!(
+                    records = records.len(),
+                    "the model's sum exceeds the clip norm and is discarded"
+                );
+                false
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;
