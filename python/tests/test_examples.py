@@ -52,7 +52,7 @@ def test_of_a_pretrained_model_only_adapters_and_head_travel(base):
 
 
 def test_the_manual_shows_the_examples_as_they_are():
-    manual = (EXAMPLES.parents[1] / "docs" / "models.md").read_text()
+    manual = (EXAMPLES.parents[1] / "docs/guides/models.md").read_text()
     shown = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
     assert shown
     example = (EXAMPLES / "cnn.py").read_text()
