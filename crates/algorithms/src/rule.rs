@@ -365,6 +365,13 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
     }
     /// Moves the server state by the means of the folds.
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts);
+    /// Returns whether [`Self::apply`] changes only the model, and computes each parameter from that parameter and the
+    /// same element of a single mean. The caller may then apply the algorithm to one slice of the model at a time.
+    ///
+    /// Wrappers do not inherit this property from [`Self::base`], because each has its own `apply`.
+    fn is_elementwise(&self) -> bool {
+        false
+    }
 }
 
 /// The server's vectors before the first round, from the initial model.

@@ -47,4 +47,8 @@ impl<S: Scalar> Algorithm<S> for FedAvg {
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
         move_model(server, S::of(self.server_lr), &mean[DELTA]);
     }
+
+    fn is_elementwise(&self) -> bool {
+        true
+    }
 }
