@@ -1,44 +1,45 @@
-//! `[algorithm]`: a name of the registry, and keys that the rule itself checks.
+//! The `[algorithm]` section: the name of a registered algorithm and its hyperparameters.
 
 use super::{RunSpec, SpecError, check::require};
 use crate::nearest;
 use algorithms::{Algorithm, own};
 use serde::{Deserialize, Serialize};
 
-/// The algorithm's name; its own keys follow and are checked by the algorithm itself.
+/// The training algorithm. Every key other than `kind` is a hyperparameter of the chosen algorithm.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AlgorithmSpec {
-    /// Name of a rule in `crates/algorithms/src/rules/`.
+    /// Name of the algorithm, such as `fedavg`, `fedprox` or `scaffold`. Without this section, the run uses
+    /// `fedavg`.
     pub kind: String,
-    /// The rule's own keys.
+    /// Hyperparameters of the chosen algorithm.
     #[serde(flatten)]
     pub params: serde_json::Map<String, serde_json::Value>,
 }
 
 impl AlgorithmSpec {
-    /// Whether somebody has written the rule for this run.
+    /// Returns whether this is a custom (user-defined) algorithm.
     pub fn is_own(&self) -> bool {
         self.kind == own::NAME
     }
 
-    /// Name for people: a rule that somebody has written for this run goes by that of its class.
+    /// Returns the display name: the class name of a custom algorithm, or `kind` for a built-in one.
     pub fn label(&self) -> String {
         let name = self.program().map(|program| program.name);
         let name = name.or_else(|| Some(self.peer_program()?.name));
         name.unwrap_or_else(|| self.kind.clone())
     }
 
-    /// The formulas of a rule that somebody has written for this run; `None`: it is one of the program's.
+    /// Returns the formulas of a custom federated algorithm, or `None` for a built-in algorithm.
     pub fn program(&self) -> Option<own::Program> {
         if self.is_own() { own::program(&self.params).ok() } else { None }
     }
 
-    /// Formulas of a rule for peers that somebody wrote for the run.
+    /// Returns the formulas of a custom decentralised algorithm, or `None` for a built-in algorithm.
     pub fn peer_program(&self) -> Option<own::PeerProgram> {
         if self.is_own() { own::peer_program(&self.params).ok() } else { None }
     }
 
-    /// Builds the algorithm, or says which key is wrong.
+    /// Builds the algorithm. The error names the invalid key.
     pub fn make(&self) -> Result<Box<dyn Algorithm>, SpecError> {
         algorithms::make(&self.kind, &self.params).map_err(|error| {
             let known = algorithms::rules::RULES.iter().map(|rule| rule.name).chain([own::NAME]);
@@ -53,18 +54,18 @@ impl AlgorithmSpec {
     }
 }
 
-/// Refuses what a rule that somebody has written for this run does not go with.
+/// Rejects settings that are incompatible with the run's custom algorithm.
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(program) = spec.algorithm.program() else { return Ok(()) };
     let name = &program.name;
     require(!program.is_beside() || spec.asynchronous.is_none(), "async", || {
-        format!("not with `{name}`: a process computes its server step, once a round")
+        format!("not with `{name}`: its server step runs in a subprocess, once per synchronous round")
     })?;
     let shown = program.shown().next().filter(|_| spec.external().is_none());
     require(shown.is_none(), "model.kind", || {
         format!(
-            "`{name}` shows weights to the model's loss, and those of built-in models look at none; expected \
-             \"external\""
+            "`{name}` passes extra weights to the model's loss function, which built-in models do not \
+             support; expected \"external\""
         )
     })
 }

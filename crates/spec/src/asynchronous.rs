@@ -1,9 +1,8 @@
-//! The `[async]` section: a run whose coordinator does not wait for a cohort. Workers train on whatever
-//! model was the newest when they were asked, and a version of the model is committed whenever enough
-//! updates have come.
+//! The `[async]` section: asynchronous training, in which the coordinator does not wait for a cohort.
 //!
-//! What cannot be right without rounds that everybody sees the same way is refused here, with the reason,
-//! rather than trained wrongly for a week.
+//! Each worker trains on the model that was newest when it received its assignment. The coordinator commits a
+//! new model version whenever enough updates have arrived. Features that are only correct with synchronous
+//! rounds are rejected here, with the reason.
 
 use super::{AttackKind, AttackSpec, RunSpec, SpecError, check::require};
 use algorithms::{
@@ -14,39 +13,40 @@ use algorithms::{
 };
 use serde::{Deserialize, Serialize};
 
-/// How updates are taken in as they come.
+/// How updates are aggregated in asynchronous training.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum AsyncSpec {
-    /// Updates are buffered; a full buffer moves the model by the mean of its staleness-weighted updates
-    /// (Nguyen et al., "Federated Learning with Buffered Asynchronous Aggregation", 2022).
+    /// FedBuff: updates are buffered, and each full buffer moves the model by the mean of its
+    /// staleness-weighted updates (Nguyen et al., "Federated Learning with Buffered Asynchronous
+    /// Aggregation", 2022).
     FedBuff {
-        /// Updates that make a version, K.
+        /// Number of updates aggregated into each model version (K in the paper). Default: 10.
         #[serde(default = "ten")]
         buffer_size: usize,
-        /// Workers that train at the same time; absent: all that are there.
+        /// Maximum number of workers that train at the same time. Default: all connected workers.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         concurrency: Option<usize>,
-        /// Weight of an update that was trained on an older version.
+        /// Function that down-weights an update trained on an older model version.
         #[serde(default)]
         staleness: Staleness,
-        /// An older update is refused.
+        /// Updates more than this many model versions old are rejected. Default: 100.
         #[serde(default = "hundred")]
         max_staleness: u64,
     },
-    /// Each update is mixed into the model at once (Xie, Koyejo and Gupta, "Asynchronous Federated
-    /// Optimization", 2019).
+    /// FedAsync: each update is mixed into the model as soon as it arrives (Xie, Koyejo and Gupta,
+    /// "Asynchronous Federated Optimization", 2019).
     FedAsync {
-        /// Share of a fresh local model in the mix.
+        /// Mixing weight of a local model that is not stale: above 0 and at most 1. Default: 0.6.
         #[serde(default = "alpha")]
         alpha: f64,
-        /// Workers that train at the same time; absent: all that are there.
+        /// Maximum number of workers that train at the same time. Default: all connected workers.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         concurrency: Option<usize>,
-        /// Factor on `alpha` for a model that was trained on an older version.
+        /// Function that scales `alpha` down for a local model trained on an older model version.
         #[serde(default)]
         staleness: Staleness,
-        /// An older update is refused.
+        /// Updates more than this many model versions old are rejected. Default: 100.
         #[serde(default = "hundred")]
         max_staleness: u64,
     },
@@ -63,7 +63,7 @@ fn alpha() -> f64 {
 }
 
 impl AsyncSpec {
-    /// Updates that make a version.
+    /// Returns the number of updates aggregated into each model version.
     pub fn buffer_size(&self) -> usize {
         match *self {
             Self::FedBuff { buffer_size, .. } => buffer_size,
@@ -71,19 +71,20 @@ impl AsyncSpec {
         }
     }
 
-    /// Workers that train at the same time, if that is bounded.
+    /// Returns the maximum number of workers that train at the same time, if there is a limit.
     pub fn concurrency(&self) -> Option<usize> {
         let (Self::FedBuff { concurrency, .. } | Self::FedAsync { concurrency, .. }) = *self;
         concurrency
     }
 
-    /// Versions that an update may be behind.
+    /// Returns the maximum age of an accepted update, in model versions.
     pub fn max_staleness(&self) -> u64 {
         let (Self::FedBuff { max_staleness, .. } | Self::FedAsync { max_staleness, .. }) = *self;
         max_staleness
     }
 
-    /// Weight of an update that is so many versions behind: `s(τ)`, or `α s(τ)`.
+    /// Returns the weight of an update that is `staleness` versions old: `s(τ)` for FedBuff, `α s(τ)` for
+    /// FedAsync.
     pub fn weight(&self, staleness: u64) -> f64 {
         match *self {
             Self::FedBuff { staleness: of, .. } => of.weight(staleness),
@@ -121,7 +122,8 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
         ("population", cohort.population.is_some()),
     ] {
         require(!given, &format!("cohort.{key}"), || {
-            "an asynchronous run draws no cohorts: `async.concurrency` says how many train at the same time"
+            "an asynchronous run does not sample cohorts; use `async.concurrency` to limit how many \
+             workers train at the same time"
                 .into()
         })?;
     }
@@ -129,12 +131,13 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
         format!("more than the buffer's {}: no version could ever be committed", section.buffer_size())
     })?;
     require(spec.privacy.is_none(), "async", || {
-        "not with `[privacy]`: what was proved holds for rounds whose members are drawn independently of \
-         how fast they are, and whose sum is released once; remove one of the two sections"
+        "not with `[privacy]`: the privacy analysis assumes that workers are sampled independently of \
+         their speed and that each round's sum is released once; remove one of the two sections"
             .into()
     })?;
     require(!spec.evaluation.federated, "evaluation.federated", || {
-        "the workers of an asynchronous run never rest together; evaluate on the coordinator's held-out set"
+        "an asynchronous run never pauses all workers for evaluation; evaluate on the coordinator's \
+         held-out set"
             .into()
     })?;
     let conspire = matches!(
@@ -142,7 +145,8 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
         Some(AttackSpec { kind: AttackKind::Forge(Attack::Alie { .. } | Attack::InnerProduct { .. }), .. })
     );
     require(!conspire, "attack", || {
-        "those that conspire know every honest update of a round, and an asynchronous run has none".into()
+        "colluding attackers need every honest update of a round, and an asynchronous run has no rounds"
+            .into()
     })?;
     check_rule(spec, algorithm)?;
     check_combiner(spec)
@@ -156,29 +160,34 @@ fn check_rule(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError
     }
     if algorithm.has_client_state() {
         return refuse(
-            "its workers keep state that belongs to the round of their update, and the server's mean of it \
-             would be of many rounds",
+            "its client state is tied to a round, and the server would average states from different \
+             rounds",
         );
     }
     if spec.has_personal_models(algorithm) {
-        return refuse("personal parts are state of a round; leave `[personal]` out");
+        return refuse("personalised parameters are per-round client state; leave `[personal]` out");
     }
     if spec.has_client_state(algorithm) {
-        return refuse("error feedback of the compression is state of a round; set `feedback = false`");
+        return refuse("error feedback is per-round client state; set `feedback = false`");
     }
     if !algorithm.down().is_empty() || !algorithm.recalled().is_empty() {
-        return refuse("what workers receive beside the model belongs to the round before");
+        return refuse("it sends workers extra vectors that are tied to the previous round");
     }
     if algorithm.upload(2) != [("delta", 2)] {
-        return refuse("its updates are more than a change of the model, which staleness can weigh");
+        return refuse(
+            "its updates contain more than a model delta, so they cannot be weighted by staleness",
+        );
     }
     let mixes = matches!(spec.asynchronous, Some(AsyncSpec::FedAsync { .. }));
     if mixes && !algorithm.server_vectors().is_empty() {
-        return refuse("`fedasync` mixes models and has no use for a server's optimiser; use `fedbuff`");
+        return refuse("`fedasync` mixes models and does not use a server optimiser; use `fedbuff`");
     }
     let folds = algorithm.folds();
     if mixes && !matches!(folds.as_slice(), [mean] if mean.scale == fold::Scale::One) {
-        return refuse("`fedasync` mixes models, and its server asks for means over steps; use `fedbuff`");
+        return refuse(
+            "`fedasync` mixes models, but this algorithm normalises updates by their step count; use \
+             `fedbuff`",
+        );
     }
     Ok(())
 }
@@ -188,7 +197,7 @@ fn check_combiner(spec: &RunSpec) -> Result<(), SpecError> {
     let refuse = |why: &str| Err(SpecError::new("combiner", format!("not with `[async]`: {why}")));
     if combiner.needs() != Needs::Each {
         return refuse(
-            "it compares updates of one round, and those of a buffer were trained on different models",
+            "it compares updates from one round, but buffered updates were trained on different models",
         );
     }
     if matches!(spec.asynchronous, Some(AsyncSpec::FedAsync { .. })) {
@@ -236,16 +245,16 @@ mod tests {
             ("kind='fedasync'\nbuffer_size=2", "unknown field `buffer_size`"),
             ("kind='fedbuff'\n[cohort]\nsize=3", "async.concurrency"),
             ("kind='fedbuff'\nbuffer_size=2\n[cohort]\nmin_updates=3", "no version could ever"),
-            ("kind='fedbuff'\n[algorithm]\nkind='scaffold'", "not with `scaffold`: its workers keep state"),
-            ("kind='fedbuff'\n[algorithm]\nkind='fedcm'", "not with `fedcm`: what workers receive"),
-            ("kind='fedbuff'\n[algorithm]\nkind='fednova'", "not with `fednova`: its updates are more"),
+            ("kind='fedbuff'\n[algorithm]\nkind='scaffold'", "not with `scaffold`: its client state"),
+            ("kind='fedbuff'\n[algorithm]\nkind='fedcm'", "not with `fedcm`: it sends workers extra"),
+            ("kind='fedbuff'\n[algorithm]\nkind='fednova'", "not with `fednova`: its updates contain more"),
             ("kind='fedbuff'\n[algorithm]\nkind='fedpd'", "not with `fedpd`: it needs every worker"),
             ("kind='fedasync'\n[algorithm]\nkind='fedadam'", "use `fedbuff`"),
             ("kind='fedbuff'\n[combiner]\nkind='median'", "different models"),
             ("kind='fedasync'\n[combiner]\nkind='norm-bounded'\nbound=1.0", "nothing to combine"),
             ("kind='fedbuff'\n[compression]\nkind='int8'", "feedback = false"),
             ("kind='fedbuff'\n[attack]\nkind='alie'\nfraction=0.2", "a round"),
-            ("kind='fedbuff'\n[evaluation]\nfederated=true", "never rest together"),
+            ("kind='fedbuff'\n[evaluation]\nfederated=true", "never pauses all workers"),
             (
                 "kind='fedbuff'\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
                  clip_norm=0.5\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.2}",

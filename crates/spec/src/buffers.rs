@@ -1,20 +1,21 @@
-//! Buffers of a model of somebody's own, beside the run's algorithm: BatchNorm's running means and variances.
+//! Validation of a custom model's buffers, such as BatchNorm's running means and variances.
 //!
-//! They are known once somebody has opened the model, and are then part of the specification.
+//! The buffers are known only once the model has been instantiated. They are then added to the run
+//! specification.
 
 use super::{RunSpec, SpecError, check::require};
 use algorithms::{Algorithm, combine::Combiner, personal::Own};
 
-/// Advice for runs that cannot share buffers.
-const WAY_OUT: &str = "use GroupNorm, or keep them with their workers by `[personal] tensors`";
+/// Advice appended to the error when a run cannot share buffers.
+const WAY_OUT: &str = "use GroupNorm, or keep them local to each worker with `[personal] tensors`";
 
-/// Name and length of each buffer.
+/// Returns the name and element count of each buffer.
 pub(super) fn lengths(spec: &RunSpec) -> impl Iterator<Item = (String, usize)> {
     let buffers = spec.external().map(|model| model.buffers.as_slice()).unwrap_or_default();
     buffers.iter().map(|(name, shape)| (name.clone(), shape.iter().product()))
 }
 
-/// Whether there are buffers that workers share.
+/// Returns whether the model has buffers that are aggregated across workers.
 pub(super) fn are_shared(spec: &RunSpec) -> Result<bool, SpecError> {
     let Some(model) = spec.external().filter(|model| !model.buffers.is_empty()) else {
         return Ok(false);
@@ -31,16 +32,16 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     require(spec.privacy.is_none(), "privacy", || {
         let way_out = if spec.has_central_noise() { WAY_OUT } else { "use GroupNorm in place of BatchNorm" };
         format!(
-            "{named}, which are neither clipped nor given noise; {way_out}. Register a constant buffer with \
+            "{named}, which are neither clipped nor noised; {way_out}. Register a constant buffer with \
              `persistent=False`"
         )
     })?;
     let plain = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
     require(plain, "combiner", || {
-        format!("{named}, whose mean is not defended against workers that lie; {WAY_OUT}")
+        format!("{named}, whose mean is not robust to Byzantine workers; {WAY_OUT}")
     })?;
     require(spec.asynchronous.is_none(), "async", || {
-        format!("{named}, which belong to the round in which they were sent; use GroupNorm")
+        format!("{named}, which can only be aggregated in synchronous rounds; use GroupNorm")
     })?;
     require(algorithm.effort().is_none(), "algorithm.kind", || {
         let kind = &spec.algorithm.kind;
@@ -71,7 +72,7 @@ mod tests {
         assert_eq!((server[MODEL].as_ref(), server[BUFFERS].as_ref()), (&weights, &buffers));
         assert_eq!(algorithm.upload(8), [(BUFFERS, 4), ("delta", 8)]);
         let error = spec.first_vectors(algorithm.as_ref(), weights, Vec::new()).unwrap_err().to_string();
-        assert!(error.contains("0 scalars of buffers, expected 4"), "{error}");
+        assert!(error.contains("0 buffer elements, expected 4"), "{error}");
         // FedBN; a pattern may also name some buffers alone.
         for (patterns, uploads) in [("'bn.*'", 1), ("'*running*'", 1), ("'*running_mean'", 2)] {
             let spec = read(&format!("[personal]\ntensors=[{patterns}]\n")).unwrap();

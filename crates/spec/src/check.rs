@@ -1,5 +1,7 @@
-//! Reading a run file, and everything that can be wrong with one: found before the run is accepted,
-//! because a run that fails in its third hour over a typing error was accepted by mistake.
+//! Parsing and validation of run files.
+//!
+//! Everything that can be checked is checked before the run is accepted, so that a typo cannot fail a run
+//! hours later.
 
 use super::{
     Mixing, Mode, ModelSpec, PartitionSpec, RunSpec, algorithm, asynchronous, buffers, combiner, compression,
@@ -9,18 +11,18 @@ use super::{
 use crate::{limits, names::RunId, nearest, schema::Schema};
 use algorithms::{cohort::draw::Sampler, fold};
 
-/// Fault in a run file.
+/// An error in a run file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {detail}")]
 pub struct SpecError {
-    /// The key, dotted, or `run file`.
+    /// Dotted path of the invalid key, or `run file` if the error concerns the whole file.
     pub key: String,
-    /// The fault, and what was expected.
+    /// Description of the problem and of the expected value.
     pub detail: String,
 }
 
 impl SpecError {
-    /// An error about a key.
+    /// Creates an error for `key`.
     pub fn new(key: &str, detail: impl Into<String>) -> Self {
         Self { key: key.to_owned(), detail: detail.into() }
     }
@@ -31,7 +33,7 @@ pub(super) fn require(holds: bool, key: &str, detail: impl FnOnce() -> String) -
 }
 
 impl RunSpec {
-    /// Reads and checks a run file.
+    /// Parses and validates a TOML run file.
     pub fn from_toml(text: &str) -> Result<Self, SpecError> {
         require(text.len() <= limits::SPEC_BYTES, "run file", || {
             format!("{} bytes, at most {} are read", text.len(), limits::SPEC_BYTES)
@@ -43,7 +45,7 @@ impl RunSpec {
         Ok(spec)
     }
 
-    /// Reads and checks a specification in its wire form.
+    /// Parses and validates a run specification in its JSON wire format.
     pub fn from_json(text: &str) -> Result<Self, SpecError> {
         let mut spec: Self = serde_json::from_str(text)
             .map_err(|e| SpecError::new("specification", nearest::explain(&e.to_string())))?;
@@ -52,7 +54,8 @@ impl RunSpec {
         Ok(spec)
     }
 
-    /// Refuses a run that has no use for a coordinator, or that only a simulation may do.
+    /// Checks that a coordinator can execute the run. Rejects decentralised runs and simulation-only
+    /// settings.
     pub fn for_coordinator(self) -> Result<Self, SpecError> {
         require(self.mode == Mode::Federated, "mode", || {
             "a decentralised run needs no coordinator: start `starling peer --config FILE` on each machine"
@@ -64,11 +67,13 @@ impl RunSpec {
         })?;
         simulated::refuse(&self)?;
         require(self.attack.is_none(), "attack", || {
-            "liars are for simulations: `starling simulate FILE`; remove the section to train for real".into()
+            "attacks are for simulations only: use `starling simulate FILE`, or remove the section to \
+             train on real workers"
+                .into()
         })?;
         require(self.stragglers.is_none(), "stragglers", || {
-            "a coordinator's workers are as fast as they are: `starling simulate FILE`; remove the section to \
-             train for real"
+            "stragglers are for simulations only: use `starling simulate FILE`, or remove the section \
+             to train on real workers"
                 .into()
         })?;
         require(
@@ -82,12 +87,12 @@ impl RunSpec {
         Ok(self)
     }
 
-    /// The wire form.
+    /// Serialises the specification to its JSON wire format.
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).expect("a run file has string keys and finite numbers only")
     }
 
-    /// Checks everything that can be checked without data or workers.
+    /// Validates everything that can be checked without data or workers.
     pub fn check(&self) -> Result<(), SpecError> {
         self.name.parse::<RunId>().map_err(|error| SpecError::new("name", error.to_string()))?;
         require(self.name.len() <= 48, "name", || "expected at most 48 characters".into())?;
@@ -114,12 +119,12 @@ impl RunSpec {
                 "peers mix by their topology; `[combiner]` and `[attack]` belong to federated runs".into()
             })?;
             require(self.average.is_none(), "average", || {
-                "a coordinator keeps averages of its model, and peers have none; the section belongs to federated \
-                 runs"
-                    .into()
+                "model averaging needs a coordinator; the section belongs to federated runs".into()
             })?;
             require(self.asynchronous.is_none(), "async", || {
-                "peers wait as `topology.barrier` says; the section belongs to federated runs".into()
+                "peers synchronise according to `topology.barrier`; the section belongs to federated \
+                 runs"
+                    .into()
             })?;
             selection::check_best(self)?;
             self.mixing()?;
@@ -158,23 +163,23 @@ impl RunSpec {
         })
     }
 
-    /// Whether a model that answers these questions (`Hello.models`) can train the run.
+    /// Checks that a model with the capabilities `can` (from `Hello.models`) can train this run.
     ///
     /// # Errors
-    /// Says what the run asks for that it does not answer.
+    /// Names the capability that the run needs and the model lacks.
     pub fn check_abilities(&self, can: &[String]) -> Result<(), SpecError> {
         external::check_abilities(self, can)
     }
 
-    /// Whether workers whose training loop is their own can take part.
+    /// Checks that workers with a custom training loop can take part in this run.
     ///
     /// # Errors
-    /// Names what the rule asks for inside the loop, and rules that ask for nothing.
+    /// Names what the algorithm needs inside the loop, and lists the algorithms that work with any loop.
     pub fn check_own_loop(&self) -> Result<(), SpecError> {
         external::check_own_loop(self)
     }
 
-    /// How the peers of a decentralised run mix, or what is wrong with its run file.
+    /// Returns the gossip configuration of a decentralised run, or the error in its run file.
     pub fn mixing(&self) -> Result<Mixing, SpecError> {
         topology::mixing(self)
     }
@@ -223,11 +228,12 @@ fn check_data(spec: &RunSpec) -> Result<(), SpecError> {
     );
     let quantity = spec.data.schema.as_ref().and_then(Schema::quantity);
     require(quantity.is_none() || !by_class, "data.partition.kind", || {
-        "the run predicts a number, which has no classes to divide by; expected iid, size or natural".into()
+        "the run predicts a number, which has no classes to partition by; expected iid, size or natural"
+            .into()
     })?;
     let unweighted = spec.data.class_weights.is_empty();
     require(unweighted || quantity.is_none() && spec.external().is_none(), "data.class_weights", || {
-        "only built-in models that predict classes have them".into()
+        "class weights are only supported for built-in models that predict classes".into()
     })?;
     if let Some(schema) = &spec.data.schema {
         spec.data.weights_of(&schema.classes())?;
@@ -283,10 +289,10 @@ fn check_sampler(spec: &RunSpec) -> Result<(), SpecError> {
     match spec.cohort.sampler {
         None | Some(Sampler::Uniform {}) => return Ok(()),
         Some(_) if spec.privacy.is_some() => {
-            return wrong("`privacy.sampling` draws the cohort of a private run; leave the key out");
+            return wrong("a private run selects its cohort with `privacy.sampling`; leave the key out");
         }
         Some(Sampler::Poisson { .. }) => {
-            return wrong("`poisson` is what private runs draw by: `privacy.sampling`");
+            return wrong("`poisson` is only for private runs; set it in `privacy.sampling`");
         }
         Some(Sampler::PowerOfChoice { candidates } | Sampler::Diverse { candidates, .. }) => {
             if size.is_none_or(|size| size > candidates) {
@@ -297,11 +303,11 @@ fn check_sampler(spec: &RunSpec) -> Result<(), SpecError> {
     }
     let partial = size.is_some() || spec.cohort.fraction.is_some();
     require(partial, "cohort.sampler", || {
-        "where all take part nobody is drawn: give `size` or `fraction`".into()
+        "a sampler has no effect when all workers take part; set `size` or `fraction`".into()
     })?;
     let repeats = spec.cohort.sampler == Some(Sampler::WithReplacement {});
     require(!repeats || spec.cohort.min_updates == 1, "cohort.min_updates", || {
-        "a cohort that is drawn with replacement may be one worker, several times; leave the key out".into()
+        "a cohort sampled with replacement may contain only one distinct worker; leave the key out".into()
     })
 }
 
@@ -342,7 +348,7 @@ mod tests {
         let keys = "lr_decay = 1.0\nwarmup = 4\nschedule = { kind = \"cosine\" }";
         let spec = RunSpec::from_toml(&GOOD.replacen("lr_decay = 0.998", keys, 1)).unwrap();
         let near = |round, want: f32| assert!((spec.lr(round) - want).abs() < 1e-7, "{}", spec.lr(round));
-        // A fifth in round 0; half-way of the 16 rounds after the start; almost nothing in the last.
+        // Round 0 uses a fifth of the rate, round 12 is halfway through the decay, and the last is near 0.
         near(0, 0.01);
         near(4, 0.05);
         near(12, 0.025);
@@ -379,11 +385,11 @@ mod tests {
                 "size = 5\nsampler = { kind = \"power-of-choice\", candidates = 4 }",
                 "at least as many",
             ),
-            ("fraction = 0.1", "sampler = { kind = \"size-weighted\" }", "nobody is drawn"),
+            ("fraction = 0.1", "sampler = { kind = \"size-weighted\" }", "has no effect"),
             (
                 "fraction = 0.1",
                 "fraction = 0.1\nsampler = { kind = \"with-replacement\" }",
-                "drawn with replacement",
+                "sampled with replacement",
             ),
             ("[cohort]", "[average]\n[cohort]", "`ema`, `swa` or both"),
             ("[cohort]", "[average]\nema = { decay = 1.0 }\n[cohort]", "average: `ema.decay` is 1"),

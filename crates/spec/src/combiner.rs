@@ -1,4 +1,4 @@
-//! `[combiner]`: how the updates of a round become one, and `[attack]`: who lies, in a simulation.
+//! The `[combiner]` section (the aggregation rule) and the `[attack]` section (simulated Byzantine clients).
 
 use super::{RunSpec, SpecError, check::require};
 use algorithms::{
@@ -10,22 +10,23 @@ use serde::{Deserialize, Serialize};
 
 type Keys = serde_json::Map<String, serde_json::Value>;
 
-/// Behaviour of lying clients.
+/// Behaviour of the Byzantine clients.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum AttackKind {
-    /// They send a vector made of what honest ones would have sent.
+    /// The attackers upload a forged vector, computed from the honest updates.
     Forge(Attack),
-    /// They train on labels turned round: of C classes, y becomes C − 1 − y.
+    /// The attackers train on flipped labels: with C classes, label y becomes C − 1 − y.
     LabelFlip,
 }
 
-/// The attack's `kind` and its own keys, and `fraction`.
+/// A simulated Byzantine attack: its `kind`, the parameters of that kind, and the `fraction` of attackers.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Keys", into = "Keys")]
 pub struct AttackSpec {
-    /// Behaviour of the lying clients.
+    /// The attack that the Byzantine clients carry out.
     pub kind: AttackKind,
-    /// Share of the clients that lie, at least 0 and below 1; rounded to whole clients.
+    /// Fraction of clients that are Byzantine: at least 0 and below 1. It is rounded to a whole number of
+    /// clients.
     pub fraction: f64,
 }
 
@@ -41,7 +42,7 @@ impl TryFrom<Keys> for AttackSpec {
         let fraction = number.ok_or_else(|| wrong(format!("`fraction` is {fraction}, expected a number")))?;
         let kind = if keys.get("kind").is_some_and(|kind| kind == LABEL_FLIP) {
             if let Some(key) = keys.keys().find(|key| *key != "kind") {
-                return Err(wrong(format!("unknown field `{key}`, `{LABEL_FLIP}` has `fraction` alone")));
+                return Err(wrong(format!("unknown field `{key}`, `{LABEL_FLIP}` takes only `fraction`")));
             }
             AttackKind::LabelFlip
         } else {
@@ -64,7 +65,7 @@ impl From<AttackSpec> for Keys {
     }
 }
 
-/// Folds as the combiner weighs them.
+/// Applies the combiner's weighting to `folds`: the `mean` combiner weights all updates equally.
 pub(super) fn weighed(spec: &RunSpec, mut folds: Vec<Fold>) -> Vec<Fold> {
     if spec.combiner == Some(Combiner::Mean {}) {
         for fold in &mut folds {
@@ -80,13 +81,13 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
             format!("{fraction}, expected at least 0 and below 1")
         })?;
         require(spec.compression.is_none(), "attack", || {
-            "what liars would send through a compressor is not simulated; remove `[compression]`".into()
+            "attacks on compressed updates are not simulated; remove `[compression]`".into()
         })?;
     }
     let Some(combiner) = spec.combiner else { return Ok(()) };
     combiner.check().map_err(|error| SpecError::new("combiner", error.to_string()))?;
     require(spec.privacy.is_none(), "combiner", || {
-        "a private run is paid for as a sum of clipped updates; remove one of the two sections".into()
+        "privacy accounting assumes a plain sum of clipped updates; remove one of the two sections".into()
     })?;
     let needed = combiner.needed();
     let least = spec.cohort.min_updates;
@@ -101,7 +102,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     if !algorithm.mirrored().is_empty() || !algorithm.recalled().is_empty() {
         return refuse("its server must follow the exact mean of its clients' states; use `mean`");
     }
-    // In an upload for a model of two scalars, a vector of another length is a scalar.
+    // For a model with two parameters, any uploaded vector of another length is a scalar.
     if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
         return refuse(&format!("`{name}` belongs to each update and cannot be combined by itself"));
     }

@@ -1,4 +1,4 @@
-//! `[compression]`: how updates are made smaller on their way to the coordinator.
+//! The `[compression]` section: compression of the updates that workers upload.
 
 use super::{RunSpec, SpecError, check::require};
 use algorithms::compress::Compressor;
@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 
 type Keys = serde_json::Map<String, serde_json::Value>;
 
-/// Rules whose uploads lose their sense when a part of them is put off to later rounds, and why.
+/// Algorithms whose uploads become invalid if part of them is deferred to later rounds, each with the reason.
 const SENSELESS: [(&str, &str); 1] =
     [("fedlada", "it uploads second moments, which must not become negative or zero")];
 
-/// The compressor's `kind` and its own keys, and `feedback`.
+/// Update compression: the compressor's `kind`, the parameters of that kind, and `feedback`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Keys", into = "Keys")]
 pub struct CompressionSpec {
-    /// How a vector of the model's length is made smaller.
+    /// The compressor applied to each model-sized vector of an update.
     pub compressor: Compressor,
-    /// Whether a worker adds what was lost to its next update. By default where something is lost, and not
-    /// where the compressor is unbiased by itself (`random-k` with `unbiased`).
+    /// Enables error feedback: each worker adds its compression error to its next update. Default: `true` for
+    /// lossy compressors, except `random-k` with `unbiased`.
     pub feedback: bool,
 }
 
@@ -52,11 +52,13 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     compressor.check().map_err(|error| SpecError::new("compression", error.to_string()))?;
     let unbiased = matches!(compressor, Compressor::RandomK { unbiased: true, .. });
     require(!(unbiased && feedback), "compression.feedback", || {
-        "what `unbiased` multiplies by d/k would be given back a second time; leave one of them out".into()
+        "`unbiased` already compensates by scaling with d/k, so error feedback would compensate a \
+         second time; leave one of them out"
+            .into()
     })?;
     require(spec.privacy.is_none(), "compression", || {
-        "a private run checks the norm of exactly what its clients clipped, and pays for one round of it: \
-         compression changes the norm, and its feedback carries a client's past rounds into later ones; \
+        "a private run checks the norm of each clipped update and accounts for each round separately, \
+         but compression changes the norm and error feedback carries earlier rounds into later ones; \
          remove one of the two sections"
             .into()
     })?;

@@ -1,7 +1,9 @@
-//! Values that follow from a checked run file: the learning rate of a round, the shape of an upload, who adds noise.
+//! Values derived from a validated run file, such as a round's learning rate, the upload layout and who adds
+//! noise.
 //!
-//! Coordinator, workers and simulator ask here, so that they cannot read a file differently. Most answers depend on
-//! several sections; the keys and the checks of each section are in its own file.
+//! The coordinator, the workers and the simulator all use these methods, so they interpret a run file
+//! identically. Most values depend on several sections. Each section's keys and validation are in that
+//! section's module.
 
 use super::{
     CompressionSpec, DataSpec, EvaluationSpec, ExternalModel, HistorySpec, LocalSpec, ModelSpec, Order,
@@ -33,20 +35,23 @@ use std::{num::NonZeroU64, sync::Arc};
 impl RunSpec {
     // === Model and data ===
 
-    /// Whether workers are asked what their data look like, if all can tell. A private run does not pay for that.
+    /// Returns whether the run negotiates a data schema with its workers, provided that all of them support
+    /// it. A private run never does, because the privacy budget does not cover the statistics involved.
     pub fn asks_for_schema(&self) -> bool {
         let is_built_in = !matches!(self.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
         is_built_in && self.data.schema.is_none() && self.privacy.is_none()
     }
 
-    /// Notes in a file of the run's model, so that it can be used without the run file: the data's schema and
-    /// the network, of a text also `data.sequence`. Nothing for a run without a schema, but for a text's: its alphabet is
-    /// the plain one.
+    /// Returns the metadata that makes a model file usable without the run file: the data schema, the network
+    /// and, for text models, `data.sequence`.
+    ///
+    /// The map is empty for a run without a schema, unless it trains a text model, which then uses the
+    /// default ASCII alphabet.
     pub fn notes(&self) -> BTreeMap<String, String> {
         self.notes_with(self.data.schema.as_ref())
     }
 
-    /// Notes in a file of a model whose schema the data alone decide.
+    /// Returns the model file metadata, using `schema` in place of the run file's schema.
     pub fn notes_with(&self, schema: Option<&schema::Schema>) -> BTreeMap<String, String> {
         let reads_text = matches!(self.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
         if schema.is_none() && !reads_text {
@@ -58,12 +63,12 @@ impl RunSpec {
         schema.into_iter().chain(sequence).chain([("network".to_owned(), network)]).collect()
     }
 
-    /// The model, if it is somebody's own.
+    /// Returns the custom model, or `None` if the run trains a built-in model.
     pub fn external(&self) -> Option<&ExternalModel> {
         if let ModelSpec::External(model) = &self.model { Some(model) } else { None }
     }
 
-    /// The section `[data]`, with what the rest of the file says of the column to predict.
+    /// Returns the `[data]` section, with `predicts` inferred from `evaluation.best` if it is not set.
     pub fn data_to_read(&self) -> DataSpec {
         let judged = self.evaluation.best.as_ref().map(|best| best.metric.as_str());
         let is_built_in = !matches!(self.model, ModelSpec::External(_));
@@ -72,28 +77,30 @@ impl RunSpec {
         DataSpec { predicts, ..self.data.clone() }
     }
 
-    /// Seed of the division, and of everything that belongs to the data and not to the training.
+    /// Returns the seed for partitioning and for all other randomness that belongs to the data and not to
+    /// training.
     pub fn division_seed(&self) -> u64 {
         self.data.partition_seed.unwrap_or(self.seed)
     }
 
     // === Local training ===
 
-    /// Learning rate of a round, computed in `f64`: `lr · lr_decay^t`, times the schedule's factor.
+    /// Returns the learning rate of a round, computed in `f64` as `lr · lr_decay^t` times the schedule's
+    /// factor.
     pub fn lr(&self, round: u64) -> f32 {
         let LocalSpec { lr, lr_decay, schedule, warmup, .. } = self.local;
         let rate = LearningRate { schedule: schedule.unwrap_or_default(), warmup };
         (f64::from(lr) * f64::from(lr_decay).powf(round as f64) * rate.factor(round, self.rounds)) as f32
     }
 
-    /// Examples in a mini-batch of a round.
+    /// Returns the mini-batch size of a round.
     pub fn batch(&self, round: u64) -> usize {
         let LocalSpec { batch, growth, .. } = self.local;
         growth.map_or(batch, |growth| growth.batch(batch, round)).max(1)
     }
 
-    /// The plan of a local run whose steps are the run's: its optimizer takes the place of plain SGD. What has a
-    /// step of its own keeps it.
+    /// Replaces plain SGD in `plan` with the run's local optimiser. A plan with any other update rule is
+    /// unchanged.
     #[must_use]
     pub fn with_optimizer(&self, plan: LocalPlan) -> LocalPlan {
         match plan.update {
@@ -102,7 +109,8 @@ impl RunSpec {
         }
     }
 
-    /// The scalars of an upload as folds divide by them: after steps with momentum those of plain steps that lead as far.
+    /// Adjusts an upload's metadata for aggregation. With momentum, the learning rate is replaced by the
+    /// plain SGD rate that would move the weights equally far.
     #[must_use]
     pub fn fold_facts(&self, facts: UploadFacts) -> UploadFacts {
         let momentum = self.local.optimizer.momentum();
@@ -110,13 +118,13 @@ impl RunSpec {
         UploadFacts { lr, ..facts }
     }
 
-    // === Algorithm, buffers and personal parts ===
+    // === Algorithm, buffers and personalised parameters ===
 
-    /// The algorithm that the run is done by: that of `[algorithm]`, with the model's buffers beside it unless each
-    /// worker keeps its own.
+    /// Builds the algorithm of `[algorithm]`, wrapped to aggregate the model's buffers unless all of them
+    /// stay local.
     ///
     /// # Errors
-    /// If a key of the algorithm is wrong, or `[personal]` names no tensor of the model.
+    /// Fails if an algorithm key is invalid, or if a `[personal]` pattern matches no tensor of the model.
     pub fn make_algorithm(&self) -> Result<Box<dyn Algorithm>, SpecError> {
         let algorithm = self.algorithm.make()?;
         if !buffers::are_shared(self)? {
@@ -125,11 +133,11 @@ impl RunSpec {
         Ok(Box::new(Buffered::new(algorithm, buffers::lengths(self).map(|(_, scalars)| scalars).collect())))
     }
 
-    /// The server's vectors before the first round. Buffers are among them even if each worker keeps its own: a file
-    /// of the model is not whole without.
+    /// Returns the server state before the first round. It includes the buffers even if workers keep theirs
+    /// local, because an exported model would be incomplete without them.
     ///
     /// # Errors
-    /// If there are more or fewer buffers than the model has.
+    /// Fails if the length of `buffers` does not match the model.
     pub fn first_vectors(
         &self,
         algorithm: &dyn Algorithm,
@@ -138,7 +146,7 @@ impl RunSpec {
     ) -> Result<Vectors, SpecError> {
         let expected = self.external().map_or(0, ExternalModel::buffer_scalars);
         require(buffers.len() == expected, "model", || {
-            format!("{} scalars of buffers, expected {expected}", buffers.len())
+            format!("{} buffer elements, expected {expected}", buffers.len())
         })?;
         let mut server = fresh_server(algorithm, Arc::new(weights));
         if !buffers.is_empty() {
@@ -147,20 +155,22 @@ impl RunSpec {
         Ok(server)
     }
 
-    /// Whether each worker has a model of its own beside, or in parts of, the shared one.
+    /// Returns whether each worker has a personalised model: either a second model or private parts of the
+    /// shared one.
     pub fn has_personal_models(&self, algorithm: &dyn Algorithm) -> bool {
         algorithm.effort().is_some() || self.keeps_parts()
     }
 
-    /// Whether parts of the model are each worker's own.
+    /// Returns whether some tensors of the model stay local to each worker.
     pub fn keeps_parts(&self) -> bool {
         self.personal.as_ref().is_some_and(|own| !own.tensors.is_empty())
     }
 
-    /// Parts of a model of these tensors (name and dimensions), and of its buffers, that are a worker's own.
+    /// Returns the parameters and buffers that stay local to each worker. `tensors` lists the model's names
+    /// and shapes.
     ///
     /// # Errors
-    /// If a pattern matches none.
+    /// Fails if a pattern matches no tensor.
     pub fn own(&self, tensors: &[(String, Vec<usize>)]) -> Result<Option<Own>, SpecError> {
         let Some(personal) = &self.personal else { return Ok(None) };
         let length =
@@ -170,12 +180,14 @@ impl RunSpec {
             .map_err(|error| SpecError::new("personal.tensors", error.to_string()))
     }
 
-    /// The personal tensors' part of a round that comes before the shared one, if there is one.
+    /// Returns the `[personal]` section if each round starts with a phase that trains only the personalised
+    /// tensors.
     pub fn first_part(&self) -> Option<&PersonalSpec> {
         self.personal.as_ref().filter(|own| own.order == Order::Alternate && !own.tensors.is_empty())
     }
 
-    /// A personal run's part of the specification: its length in the place of the shared one's.
+    /// Returns a copy of the specification whose local epochs or steps are those of the personalised training
+    /// phase.
     #[must_use]
     pub fn for_effort(&self, effort: &Effort) -> Self {
         let mut spec = self.clone();
@@ -190,26 +202,28 @@ impl RunSpec {
 
     // === Uploads ===
 
-    /// Whether a worker keeps something between rounds: the algorithm's client state, a personal model, or what
-    /// compression lost.
+    /// Returns whether a worker keeps state between rounds: the algorithm's client state, a personalised
+    /// model, or the compression residual.
     pub fn has_client_state(&self, algorithm: &dyn Algorithm) -> bool {
         algorithm.has_client_state()
             || self.has_personal_models(algorithm)
             || self.compression.is_some_and(|compression| compression.feedback)
     }
 
-    /// Whether uploads travel otherwise than as they are: compressed, or without what is a worker's own. In a
-    /// private run all of it travels, since what is promised is of sums of whole uploads; in a secure one, since
-    /// masks lie on whole uploads.
+    /// Returns whether uploads are encoded, either by compression or by omitting the personalised tensors.
+    ///
+    /// Private and secure runs never omit tensors, because both the privacy guarantee and the masks cover
+    /// whole uploads.
     pub fn packs_uploads(&self) -> bool {
         let is_whole = self.privacy.is_some() || self.secure.is_some();
         self.compression.is_some() || (self.keeps_parts() && !is_whole)
     }
 
-    /// How uploads travel, if not as they are, for a model of these tensors (name and dimensions).
+    /// Returns the upload encoding, or `None` if uploads are sent unchanged. `tensors` lists the model's
+    /// names and shapes.
     ///
     /// # Errors
-    /// If a key is out of its range, or names no tensor.
+    /// Fails if a key is out of range or matches no tensor.
     pub fn packing(
         &self,
         algorithm: &dyn Algorithm,
@@ -231,12 +245,13 @@ impl RunSpec {
         }))
     }
 
-    /// Whether clients add the noise together.
+    /// Returns whether the run uses distributed DP, in which each client adds a share of the noise.
     pub fn has_shares(&self) -> bool {
         self.privacy.as_ref().is_some_and(|privacy| privacy.mechanism().law().is_some())
     }
 
-    /// Names and lengths of the vectors that a worker sends, in order, for a model of `length` scalars.
+    /// Returns the names and lengths of the vectors that a worker uploads, in order, for a model of `length`
+    /// parameters.
     pub fn upload(&self, algorithm: &dyn Algorithm, length: usize) -> Vec<(&'static str, usize)> {
         let shapes = algorithm.upload(length);
         if self.has_shares() {
@@ -246,8 +261,8 @@ impl RunSpec {
         }
     }
 
-    /// Folds of an upload as it arrives, as the combiner weighs them: none of noise shares, of which only the
-    /// sum counts.
+    /// Returns the accumulators for incoming uploads, weighted as the combiner requires. There are none with
+    /// noise shares, because only their integer sum is used.
     pub fn folds(&self, algorithm: &dyn Algorithm) -> Vec<Fold> {
         if self.has_shares() {
             return Vec::new();
@@ -255,40 +270,41 @@ impl RunSpec {
         combiner::weighed(self, algorithm.folds())
     }
 
-    /// The public rotation of a round.
+    /// Returns the public random rotation of a round.
     pub fn rotation(&self, round: u64) -> Rotation {
         Rotation::new(seed::derive(self.seed, "rotation", &[round]))
     }
 
-    /// The combiner, if it must see all updates of a round at once.
+    /// Returns the combiner if it needs all updates of a round at once.
     pub fn spooled(&self) -> Option<Combiner> {
         self.combiner.filter(|combiner| combiner.needs() != Needs::Each)
     }
 
     // === Evaluation and history ===
 
-    /// How the run's rounds are judged, if they are.
+    /// Returns the criteria for best-model selection and early stopping, if `evaluation.best` is set.
     pub fn criteria(&self) -> Option<Criteria> {
         let EvaluationSpec { best, stop, every, .. } = &self.evaluation;
         let best = best.clone()?;
-        // Updates tell their loss in every round.
+        // The training loss is reported with the updates of every round.
         let every = if best.metric == TRAIN_LOSS { 1 } else { *every };
         Some(Criteria { best, stop: *stop, every })
     }
 
-    /// Whether the coordinator's own held-out set tells which round is the best.
+    /// Returns whether the best round is selected on the coordinator's held-out set.
     pub fn is_judged_centrally(&self) -> bool {
         let EvaluationSpec { best, federated, .. } = &self.evaluation;
         best.as_ref().is_some_and(|best| best.metric != TRAIN_LOSS) && !federated
     }
 
-    /// Whether the server's vectors are kept as they are after so many rounds.
+    /// Returns whether `[history]` retains a checkpoint of the server state after `rounds` rounds.
     pub fn keeps_state_after(&self, rounds: u64) -> bool {
         let is_due = |history: &HistorySpec| history.every > 0 && rounds.is_multiple_of(history.every);
         rounds < self.rounds && self.history.as_ref().is_some_and(is_due)
     }
 
-    /// The specification as workers need it: older ones know no keys that concern the coordinator alone.
+    /// Returns the specification to send to workers. Coordinator-only keys are removed, because older workers
+    /// reject them.
     #[must_use]
     pub fn for_workers(&self) -> Self {
         Self { history: None, ..self.clone() }
@@ -296,7 +312,7 @@ impl RunSpec {
 
     // === Privacy ===
 
-    /// Whether the coordinator clips, sums and adds noise.
+    /// Returns whether the run uses central DP, in which the coordinator clips, sums and adds noise.
     pub fn has_central_noise(&self) -> bool {
         use MechanismKind as Kind;
         self.privacy.as_ref().is_some_and(|privacy| {
@@ -307,7 +323,8 @@ impl RunSpec {
         })
     }
 
-    /// A warning for a private run whose schema appears to be measured from the data, which its ε does not cover.
+    /// Returns a warning if a private run's schema appears to be computed from the data, which its ε does not
+    /// cover.
     pub fn measured_schema_warning(&self) -> Option<String> {
         let schema = self.data.schema.as_ref().filter(|_| self.privacy.is_some())?;
         let (what, remedy) = match schema.content() {
@@ -330,12 +347,12 @@ impl RunSpec {
         })
     }
 
-    /// Whether each worker adds the noise itself, before anything leaves it.
+    /// Returns whether each worker adds the full noise itself before uploading.
     pub fn has_local_noise(&self) -> bool {
         self.privacy.as_ref().is_some_and(|privacy| privacy.mechanism().is_local())
     }
 
-    /// The probability with which each client is drawn in secret, if the guarantee counts on it.
+    /// Returns the secret Poisson sampling rate of clients, if the privacy guarantee relies on it.
     pub fn secret_rate(&self) -> Option<f64> {
         match self.privacy.as_ref().filter(|_| self.has_central_noise())?.sampling() {
             Sampling::Poisson { rate } => Some(rate.get()),
@@ -343,7 +360,8 @@ impl RunSpec {
         }
     }
 
-    /// The fixed denominator of a private mean: the number of clients that a round expects, `q·N`.
+    /// Returns the expected number of clients in a round, `q·N`, which is the fixed denominator of a private
+    /// mean.
     pub fn expected_clients(&self) -> f64 {
         let population = self.cohort.population.unwrap_or(1) as f64;
         let share = self.secret_rate().or(self.cohort.fraction);
@@ -353,11 +371,11 @@ impl RunSpec {
         }
     }
 
-    /// Facts that the plan of a private run depends on, for a model of `length` scalars.
+    /// Returns the inputs to a private run's privacy plan, for a model of `length` parameters.
     pub fn privacy_facts(&self, algorithm: &dyn Algorithm, length: usize) -> RunFacts {
         let whole = |number: u64| NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN);
         let steps = self.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd);
-        // The clip acts on a gradient, or on all that is uploaded.
+        // DP-SGD clips a gradient. Other mechanisms clip the whole upload.
         let parameters = if steps {
             length as u64
         } else {
@@ -371,7 +389,7 @@ impl RunSpec {
         }
     }
 
-    /// Facts that the plan of a private peer depends on, for a model of `length` scalars.
+    /// Returns the inputs to a private peer's privacy plan, for a model of `length` parameters.
     pub fn peer_facts(&self, length: usize) -> RunFacts {
         let whole = |number: u64| NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN);
         RunFacts {
@@ -382,19 +400,22 @@ impl RunSpec {
         }
     }
 
-    /// Whether a round's updates are added up as integers of a private sum, and not folded into means.
+    /// Returns whether updates are aggregated as an integer sum for differential privacy, and not as ordinary
+    /// means.
     pub fn has_private_sum(&self) -> bool {
         self.has_central_noise() || self.has_shares()
     }
 
-    /// Whether each worker pays for its uploads from a ledger of its own, since the noise holds against the coordinator.
+    /// Returns whether each worker charges its uploads to a local privacy ledger. This is the case when the
+    /// guarantee also holds against the coordinator.
     pub fn charges_workers(&self) -> bool {
         self.has_local_noise() || (self.secure.is_some() && self.has_shares())
     }
 
     // === Secure aggregation ===
 
-    /// Fewest updates with which a round is committed. A sum of two is for those who ask for two, and none for one.
+    /// Returns the minimum number of updates needed to commit a round. Secure aggregation needs at least
+    /// three, or two if the run file explicitly asks for two.
     pub fn least_updates(&self) -> usize {
         let cohort = &self.cohort;
         if self.secure.is_none() {
@@ -404,33 +425,39 @@ impl RunSpec {
         if is_pair { 2 } else { cohort.min_updates.max(MEMBERS) }
     }
 
-    /// Advice to whoever submits a run that is meant for two or three workers.
+    /// Returns a warning to show when a secure run is submitted for only two or three workers.
     pub fn few_workers(&self) -> Option<&'static str> {
         self.secure?;
         match self.cohort.size.unwrap_or(self.cohort.min_workers).max(self.least_updates()) {
             2 => Some(
-                "two workers: each can tell the other's update from the model, and three or more hide it. If that will \
-                 do, both owners write `least = 2` under [secure] in their workers' configuration",
+                "with two workers, each can infer the other's update from the model; three or more \
+                 prevent this. To accept the risk, both site owners must set `least = 2` under \
+                 [secure] in their worker configuration",
             ),
-            3 => Some("with three workers every round needs all of them; from four on, one may be away"),
+            3 => {
+                Some("with three workers every round needs all of them; with four or more, one may drop out")
+            }
             _ => None,
         }
     }
 
-    /// Advice to whoever submits a run with masks and without noise.
+    /// Returns a warning to show when a run with secure aggregation is submitted without differential
+    /// privacy.
     pub fn masks_alone(&self) -> Option<&'static str> {
         (self.secure.is_some() && self.privacy.is_none()).then_some(
-            "masks hide an update within its round, but sums of rounds with other members can tell updates apart: noise \
-             shares beside them prevent that, as in deploy/samples/run-secure-private.toml",
+            "secure aggregation hides an update within its round, but comparing the sums of rounds \
+             with different members can reveal it. Add noise shares to prevent this, as in \
+             deploy/samples/run-secure-private.toml",
         )
     }
 
-    /// Whether masked updates are integers of 32 bits, and not of 64.
+    /// Returns whether masked updates use 32-bit integers instead of 64-bit integers.
     pub fn has_narrow_sums(&self) -> bool {
         self.secure.is_some_and(|secure| secure.bits == 32)
     }
 
-    /// Rule by which updates become integers in a round with so many members. Noise shares are integers already.
+    /// Returns the integer encoding of updates in a round with `members` workers. Noise shares are already
+    /// integers.
     pub fn ring(&self, members: usize) -> Ring {
         match self.secure {
             Some(SecureSpec { range: Some(range), weight, .. }) => {
@@ -440,7 +467,7 @@ impl RunSpec {
         }
     }
 
-    /// Number of integers in a masked update, for a model of `length` scalars.
+    /// Returns the number of integers in a masked update, for a model of `length` parameters.
     pub fn ring_length(&self, algorithm: &dyn Algorithm, length: usize) -> usize {
         let summed = self.summed(algorithm, length);
         if self.has_private_sum() {
@@ -449,32 +476,34 @@ impl RunSpec {
         ring::length(&self.folds(algorithm), &summed)
     }
 
-    /// Names and lengths of the vectors that masked updates are the integers of.
+    /// Returns the names and lengths of the vectors that a masked update encodes.
     pub fn summed(&self, algorithm: &dyn Algorithm, length: usize) -> Vec<(&'static str, usize)> {
         let packing = self.common_packing(algorithm, length);
         packing.map_or_else(|| self.upload(algorithm, length), |packing| packing.left())
     }
 
-    /// How masked updates are made smaller, if they are: all workers of a round keep the same places.
+    /// Returns the compression of masked updates, if any. All workers of a round keep the same indices.
     pub fn common_packing(&self, algorithm: &dyn Algorithm, length: usize) -> Option<Packing> {
         let CompressionSpec { compressor, feedback } = self.compression.filter(|_| self.secure.is_some())?;
-        // Tensors matter to other compressors only, and the keys were checked.
+        // Only other compressors use tensor shapes, and the keys have already been validated.
         Packing::for_uploads(compressor, feedback, algorithm.upload(length), &[vec![length]]).ok()
     }
 
-    /// Places that were kept of a vector of masked updates in a round, and its length; `None` if all of it was.
+    /// Returns the indices of `vector` that masked updates keep in a round, and the vector's full length.
+    /// Returns `None` if the vector is not compressed.
     pub fn common_places(&self, packing: &Packing, round: u64, vector: &str) -> Option<(Vec<usize>, usize)> {
         packing.places(vector, vector_seed(packing_seed(self.seed, ""), round, vector))
     }
 
-    // === Models that only answer ===
+    // === Black-box models ===
 
-    /// Name of the provider whose model the run asks.
+    /// Returns the name of the provider that serves the run's black-box model.
     pub fn provider(&self) -> Option<&str> {
         if let ModelSpec::BlackBox { provider, .. } = &self.model { Some(provider) } else { None }
     }
 
-    /// Queries of one local run of a round, if its model only answers. `passes`: gradients of a step.
+    /// Returns the number of black-box queries in one local training phase. `passes` is the number of
+    /// gradients per step.
     pub fn queries_of_steps(&self, round: u64, passes: u64) -> Option<u64> {
         self.provider()?;
         let estimate = self.local.estimate?;
@@ -483,10 +512,13 @@ impl RunSpec {
         Some(steps.saturating_mul(passes * sides).saturating_mul(self.batch(round) as u64))
     }
 
-    /// Queries that a worker must have left before it begins a local run, if the model only answers: those of that run, and
-    /// before the first round those of all rounds, if it is sure to take part in them and has one local run in each: of
-    /// several, the later ones would be asked for what the first has used. `besides`: examples that each local run asks for
-    /// beside its steps, which the worker knows.
+    /// Returns how many black-box queries must remain in a worker's budget before it starts a local training
+    /// phase.
+    ///
+    /// This is normally the cost of that phase. Before round 0 it is the cost of the whole run, if the worker
+    /// is certain to take part in every round and has one phase per round. With several phases, the later
+    /// ones would be required to have the budget that the first has already used. `besides` is the number of
+    /// extra examples that each phase queries outside its steps.
     pub fn queries_due(&self, round: u64, passes: u64, besides: u64) -> Option<u64> {
         let update = self.queries_of_steps(round, passes)?.saturating_add(besides);
         let cohort = &self.cohort;
@@ -499,8 +531,7 @@ impl RunSpec {
         Some(update.max(self.queries()?.always.saturating_add(all_besides)))
     }
 
-    /// Queries of the whole run, if its model only answers: without evaluations, and without what is asked again because
-    /// an answer was lost.
+    /// Returns the query counts of a black-box run, excluding evaluation and retries after lost responses.
     pub fn queries(&self) -> Option<Queries> {
         let update = self.queries_of_update()?;
         let always = of_rounds(&update, 0, self.rounds.max(1))?;
@@ -508,7 +539,8 @@ impl RunSpec {
         Some(Queries { update: update(self.rounds.saturating_sub(1))?, run, always })
     }
 
-    /// Queries of one update by its round, if the model only answers.
+    /// Returns a function from the round number to the queries of one update, if the run has a black-box
+    /// model.
     pub fn queries_of_update(&self) -> Option<impl Fn(u64) -> Option<u64>> {
         self.provider()?;
         let algorithm = self.make_algorithm().ok()?;
@@ -523,22 +555,23 @@ impl RunSpec {
         })
     }
 
-    /// Whether each update asks for all examples of its worker as well, if the model only answers: so many that no run file
-    /// knows them.
+    /// Returns whether each update also queries the black-box model on all of the worker's examples. That
+    /// number cannot be derived from the run file.
     pub fn asks_for_all(&self) -> bool {
         let first_loss = |algorithm: Box<dyn Algorithm>| first_plan(algorithm.as_ref()).start_loss;
         self.provider().is_some() && self.make_algorithm().is_ok_and(first_loss)
     }
 }
 
-/// Plan of a worker's first steps with a model of one weight: it shows what a rule asks for.
+/// Returns the algorithm's first local plan for a one-parameter model, which reveals what it needs from
+/// workers.
 fn first_plan(algorithm: &dyn Algorithm) -> LocalPlan {
     let down = fresh_server(algorithm, Arc::new(vec![0.0]));
     algorithm.plan(&down, &Vectors::new())
 }
 
-/// Sum of `update` over the rounds `from..to`. Batches grow and never shrink: what is the same in the first and the last
-/// of them is the same in all.
+/// Sums `update` over the rounds `from..to`. Batches never shrink, so if the first and last rounds of a range
+/// cost the same, all of its rounds do.
 fn of_rounds(update: &impl Fn(u64) -> Option<u64>, from: u64, to: u64) -> Option<u64> {
     let first = update(from)?;
     let last = update(to - 1)?;

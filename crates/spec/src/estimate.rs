@@ -1,22 +1,24 @@
-//! `[local.estimate]`: gradients from losses alone, and the price of asking for them.
+//! The `[local.estimate]` section: zeroth-order gradient estimation, which uses only loss values.
 //!
-//! A model that only answers (`black-box`) is often paid for by the query, so that the number of queries of a run follows
-//! from its file, before anybody asks.
+//! Providers of `black-box` models often charge per query, so the number of queries in a run must be
+//! computable from the run file before training starts.
 
 use super::{LocalSpec, Mode, ModelSpec, PromptSpec, RunSpec, SpecError, check::require};
 use algorithms::estimate::{Estimator, Law};
 use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
 
-/// How gradients are estimated.
+/// Settings for zeroth-order gradient estimation from loss values.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EstimateSpec {
-    /// Random directions of a step; two losses of its mini-batch are asked for along each.
+    /// Number of random directions per step, from 1 to 10,000. Each direction costs two loss evaluations on
+    /// the mini-batch. Default: 1.
     pub draws: u32,
-    /// How far along a direction the two lie from the weights.
+    /// Distance from the weights at which the two losses are evaluated along each direction, from 1e-6
+    /// to 1000. Default: 0.01.
     pub reach: f64,
-    /// Distribution of the directions.
+    /// Distribution from which the random directions are sampled.
     #[serde(skip_serializing_if = "is_usual")]
     pub law: Law,
 }
@@ -38,14 +40,14 @@ impl From<EstimateSpec> for Estimator {
     }
 }
 
-/// Queries of a run of a model that only answers. A query is one example.
+/// Query counts of a run with a black-box model. One query is one example.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Queries {
-    /// Most queries of one update, over the rounds.
+    /// Maximum number of queries for one update in any round.
     pub update: u64,
-    /// Queries of all updates of the run; `None`: the number of workers decides.
+    /// Total queries for all updates of the run, or `None` if this depends on the number of workers.
     pub run: Option<u64>,
-    /// Queries of a worker that takes part in all rounds.
+    /// Total queries for a worker that takes part in every round.
     pub always: u64,
 }
 
@@ -54,7 +56,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let is_asked = spec.provider().is_some();
     let Some(EstimateSpec { draws, reach, .. }) = estimate else {
         return require(!is_asked, "local.estimate", || {
-            "a model that only answers has no gradients; expected the section, e.g. `[local.estimate]` with \
+            "a black-box model has no gradients; expected the section, e.g. `[local.estimate]` with \
              `draws = 1` and `reach = 0.01`"
                 .into()
         });
@@ -76,11 +78,13 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
         "estimates are for built-in models and for `black-box`; leave the section out".into()
     })?;
     require(!is_asked || steps.is_some(), "local.steps", || {
-        "expected a number of steps: what a run asks of a provider must be known before it begins".into()
+        "expected a number of steps, so that the number of provider queries is known before the run \
+         starts"
+            .into()
     })
 }
 
-/// Checks a model that only answers.
+/// Validates the settings of a black-box model.
 pub(super) fn check_black_box(spec: &RunSpec) -> Result<(), SpecError> {
     let ModelSpec::BlackBox { provider, prompt, classes } = &spec.model else { return Ok(()) };
     provider
@@ -102,7 +106,8 @@ pub(super) fn check_black_box(spec: &RunSpec) -> Result<(), SpecError> {
     require(known || !says_enough, "local.steps", || {
         let kind = &spec.algorithm.kind;
         format!(
-            "`{kind}` or [personal] trains for whole epochs beside them; give those a number of steps, too"
+            "`{kind}` or [personal] adds a training phase measured in epochs; give that phase a \
+             number of steps too"
         )
     })
 }
@@ -143,7 +148,8 @@ mod tests {
         assert_eq!(due(GOOD, 0), Some(400));
         let besides = |round| RunSpec::from_toml(&everybody).unwrap().queries_due(round, 1, 50);
         assert_eq!([besides(0), besides(1)], [Some(13_200 + 33 * 50), Some(450)]);
-        // Its personal run comes first, and has used a part of the price when the other begins.
+        // Ditto's personalised phase runs first, so part of the budget is already used when the shared phase
+        // starts.
         let twice = format!("{everybody}[algorithm]\nkind='ditto'\n");
         assert_eq!(RunSpec::from_toml(&twice).unwrap().queries().unwrap().always, 26_400);
         assert_eq!(due(&twice, 0), Some(400));
@@ -160,7 +166,7 @@ mod tests {
         let private = "[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\n\
             epsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}\n";
         for (from, to, want) in [
-            ("[local.estimate]", "", "local.estimate: a model that only answers"),
+            ("[local.estimate]", "", "local.estimate: a black-box model"),
             ("steps=10", "epochs=1", "local.steps: expected a number"),
             ("[local.estimate]", "[local.estimate]\ndraws=0", "local.estimate.draws: 0"),
             ("[local.estimate]", "[local.estimate]\nreach=0.0", "local.estimate.reach: 0"),
@@ -170,11 +176,7 @@ mod tests {
             ("'grid'", "'gird'", "did you mean `grid`"),
             ("provider='ward'", "provider='../x'", "model.provider"),
             ("[cohort]\nsize=3\n", private, "`dp_sgd` clips the gradient of each example"),
-            (
-                "[cohort]\nsize=3\n",
-                "[algorithm]\nkind='ditto'\npersonal_epochs=2\n",
-                "trains for whole epochs",
-            ),
+            ("[cohort]\nsize=3\n", "[algorithm]\nkind='ditto'\npersonal_epochs=2\n", "measured in epochs"),
         ] {
             let text = GOOD.replacen(from, to, 1);
             assert_ne!(text, GOOD);

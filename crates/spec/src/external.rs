@@ -1,8 +1,8 @@
-//! `kind = "external"`: a model that lives outside this program, in a process of a worker's owner or in a Rust
-//! program that uses the crate `worker`.
+//! Custom models (`kind = "external"`), which run in a site owner's process or in a Rust binary that uses the
+//! `worker` crate.
 //!
-//! The run file names it; whoever opens the run adds what the model is made of, so that each worker can compare
-//! its own before the first round.
+//! The run file only names the model. Its tensor layout is added when the run is opened, so that each worker
+//! can compare its copy of the model before the first round.
 
 use super::{ModelSpec, RunSpec, SpecError, check::require};
 use crate::names::RunId;
@@ -14,44 +14,45 @@ use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Rules to name where another one cannot be used.
+/// Algorithms to suggest when the chosen one cannot be used with a custom training loop.
 const WITHOUT_STEPS: &str = "fedavg, fedavgm, fedadam, fedyogi, fedadagrad or fedinit around one of them";
-/// Reason against many of the other rules.
+/// The most common reason why an algorithm cannot be used with a custom training loop.
 const CORRECTS: &str = "corrects each local step";
 
-/// A model of somebody's own.
+/// A custom model, such as a PyTorch module, that workers provide.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ExternalModel {
-    /// Name under which workers offer it.
+    /// Name under which workers register the model.
     pub name: String,
-    /// Keys for the function that makes the model, so that a sweep can vary a width.
+    /// Arguments for the function that builds the model, such as a layer width that a sweep varies.
     #[serde(skip_serializing_if = "serde_json::Map::is_empty")]
     pub options: serde_json::Map<String, serde_json::Value>,
-    /// Names and shapes of what is trained, in the order of the run's vectors; empty until the run is open.
+    /// Names and shapes of the trainable tensors, in upload order. Starling fills this in when the run is
+    /// opened.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tensors: Vec<(String, Vec<usize>)>,
-    /// Names and shapes of what the forward pass moves, such as BatchNorm's means.
+    /// Names and shapes of the buffers that the forward pass updates, such as BatchNorm's running means.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub buffers: Vec<(String, Vec<usize>)>,
-    /// Names and marks of what is never trained and must be equal everywhere.
+    /// Names and hashes of the frozen tensors, which must be identical on all workers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub frozen: Vec<(String, String)>,
 }
 
 impl ExternalModel {
-    /// Scalars that are trained.
+    /// Returns the number of trainable parameters.
     pub fn parameters(&self) -> usize {
         self.tensors.iter().map(|(_, shape)| shape.iter().product::<usize>()).sum()
     }
 
-    /// Scalars that the forward pass moves.
+    /// Returns the total number of elements in the buffers.
     pub fn buffer_scalars(&self) -> usize {
         self.buffers.iter().map(|(_, shape)| shape.iter().product::<usize>()).sum()
     }
 }
 
-/// A run with a model of one's own may leave `[data]` out: the data then have the model's name.
+/// Defaults the dataset name to the model name, so that a run with a custom model may omit `[data]`.
 pub(super) fn name_data(spec: &mut RunSpec) -> Result<(), SpecError> {
     if !spec.data.name.is_empty() {
         return Ok(());
@@ -69,56 +70,58 @@ pub(super) fn name_data(spec: &mut RunSpec) -> Result<(), SpecError> {
 pub(super) fn check(spec: &RunSpec, model: &ExternalModel) -> Result<(), SpecError> {
     model.name.parse::<RunId>().map_err(|error| SpecError::new("model.name", error.to_string()))?;
     require(!spec.data.augment, "data.augment", || {
-        "the data set of a model of one's own changes its examples itself; leave the key out".into()
+        "a custom model's dataset does its own augmentation; leave the key out".into()
     })?;
     require(!spec.evaluation.details, "evaluation.details", || {
-        "a model of one's own measures what it likes; leave the key out".into()
+        "a custom model defines its own metrics; leave the key out".into()
     })
 }
 
-/// Whether a model that answers these questions (`Hello.models`) can train the run.
+/// Checks that a model with the capabilities `can` (from `Hello.models`) can train the run.
 pub(super) fn check_abilities(spec: &RunSpec, can: &[String]) -> Result<(), SpecError> {
     let answers = |question: &str| can.iter().any(|known| known == question);
     let each = spec.privacy.as_ref().is_some_and(|p| p.mechanism() == MechanismKind::DpSgd);
     require(!each || answers("clipped_gradient"), "privacy.mechanism", || {
-        "`dp_sgd` clips the gradient of each example, which workers' models of this name do not answer for; \
-         use one that does (`starling.torch.Torch` without BatchNorm, whose place GroupNorm can take), or another \
-         mechanism"
+        "`dp_sgd` clips the gradient of each example, but the workers' model does not provide \
+         per-example gradients; use `starling.torch.Torch` with GroupNorm in place of BatchNorm, or \
+         another mechanism"
             .into()
     })?;
     if answers("gradient") || each {
         return Ok(());
     }
     require(answers("fit"), "model.name", || {
-        "workers' models of this name can be measured, but not trained".into()
+        "the workers' model of this name can be evaluated, but not trained".into()
     })?;
     check_own_loop(spec)
 }
 
-/// Whether workers whose training loop is their own can take part.
+/// Checks that workers with a custom training loop can take part in the run.
 pub(super) fn check_own_loop(spec: &RunSpec) -> Result<(), SpecError> {
     require(spec.local.optimizer.is_plain(), "local.optimizer", || {
-        "a training loop of one's own has an optimizer of its own; leave the key out".into()
+        "a custom training loop uses its own optimizer; leave the key out".into()
     })?;
     for (is_set, key) in
         [(spec.local.clip.is_some(), "local.clip"), (spec.local.weight_decay != 0.0, "local.weight_decay")]
     {
-        require(!is_set, key, || "a training loop of one's own does that itself; leave the key out".into())?;
+        require(!is_set, key, || {
+            "a custom training loop must apply this setting itself; leave the key out".into()
+        })?;
     }
     let algorithm = spec.algorithm.make()?;
-    // Formulas tell it themselves: what they add may be nothing where it is tried.
+    // Inspect the formulas of a custom algorithm, because its correction may be zero at the probed values.
     let corrects = spec.algorithm.program().is_some_and(|program| program.corrects_steps());
     let reason = step_needs(algorithm.as_ref()).or(corrects.then_some(CORRECTS));
     let Some(reason) = reason else { return Ok(()) };
     let kind = &spec.algorithm.kind;
     let detail = format!(
-        "`{kind}` {reason}, which a training loop of one's own does not do; use a model that answers for \
+        "`{kind}` {reason}, which a custom training loop does not support; use a model that provides \
          gradients (`starling.torch.Torch`), or one of {WITHOUT_STEPS}"
     );
     Err(SpecError::new("algorithm.kind", detail))
 }
 
-/// Need of a rule inside a local run beyond plain steps, in its first round or the next one.
+/// Returns what the algorithm needs from local training beyond plain SGD, by probing its first two rounds.
 fn step_needs(algorithm: &dyn Algorithm) -> Option<&'static str> {
     if algorithm.effort().is_some() {
         return Some("trains a second model for each worker");
@@ -141,13 +144,13 @@ fn step_needs(algorithm: &dyn Algorithm) -> Option<&'static str> {
 fn plan_needs(plan: &LocalPlan) -> Option<&'static str> {
     let LocalPlan { probe, update, offset: _, start_loss, frozen: _, grad_scale, shift, prox } = plan;
     if *start_loss {
-        return Some("weighs a worker by its loss before the first step");
+        return Some("weights a worker by its loss before the first step");
     }
     if !matches!(probe, Probe::Here) {
         return Some("takes gradients elsewhere than at the weights");
     }
     if !matches!(update, Update::Sgd) {
-        return Some("has a step of its own");
+        return Some("has its own local update rule");
     }
     (*grad_scale != 1.0 || shift.is_some() || *prox != 0.0).then_some(CORRECTS)
 }
@@ -199,7 +202,7 @@ mod tests {
             assert!(runs(kind).is_err(), "{kind}");
         }
         let clipped = run("[local]\nclip=1.0\n").unwrap().check_own_loop().unwrap_err().to_string();
-        assert!(clipped.contains("local.clip: a training loop"), "{clipped}");
+        assert!(clipped.contains("local.clip: a custom training loop"), "{clipped}");
         let error = runs("scaffold").unwrap_err().to_string();
         assert!(error.contains("`scaffold` corrects each local step") && error.contains("fedavg"), "{error}");
     }

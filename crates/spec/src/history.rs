@@ -1,14 +1,14 @@
-//! The section `[history]`: older server vectors that a coordinator keeps, so that a run can be trained again without
-//! one of its workers from its middle on.
+//! The `[history]` section: checkpoints of the server state for client unlearning. They let a run be
+//! retrained without one worker from an intermediate round.
 
 use super::{Mode, RunSpec, SpecError, check::require};
 use serde::{Deserialize, Serialize};
 
-/// Rounds before which the server's vectors are kept.
+/// How often the coordinator retains a checkpoint for client unlearning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HistorySpec {
-    /// Rounds from one kept state to the next.
+    /// Number of rounds between retained checkpoints, at least 1.
     pub every: u64,
 }
 
@@ -17,17 +17,17 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let refuse = |holds: bool, why: &str| require(holds, "history", || why.to_owned());
     refuse(
         spec.mode == Mode::Federated,
-        "a coordinator keeps older models, and peers have none in common; the section belongs to federated runs",
+        "checkpoints are kept by a coordinator; the section belongs to federated runs",
     )?;
     require(every > 0, "history.every", || "expected at least 1 round".into())?;
     refuse(
         spec.asynchronous.is_none(),
-        "a run without rounds is trained again from its start; leave the section out",
+        "an asynchronous run can only be retrained from its start; leave the section out",
     )?;
     refuse(
         spec.privacy.is_none(),
-        "a private run is trained again from its start, since all its rounds are paid for together; leave the \
-         section out",
+        "a private run can only be retrained from its start, because all its rounds share one privacy \
+         budget; leave the section out",
     )
 }
 
@@ -53,8 +53,8 @@ mod tests {
         for (keys, want) in [
             ("[history]\nevery=0\n", "history.every: expected at least 1"),
             ("[history]\nevry=2\n", "`every`"),
-            ("async={kind='fedbuff'}\n[history]\nevery=2\n", "a run without rounds"),
-            (&format!("{peers}[history]\nevery=2\n"), "peers have none in common"),
+            ("async={kind='fedbuff'}\n[history]\nevery=2\n", "an asynchronous run"),
+            (&format!("{peers}[history]\nevery=2\n"), "kept by a coordinator"),
         ] {
             let error = RunSpec::from_toml(&format!("{RUN}{keys}")).unwrap_err().to_string();
             assert!(error.contains(want), "{keys}: {error}");

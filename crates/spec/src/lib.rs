@@ -1,9 +1,8 @@
-//! The run file: what one run trains, on which data, by which algorithm and under which limits.
+//! The run file: the model, data, algorithm and limits of one training run.
 //!
-//! One schema serves the file that a person writes (TOML), the record that the coordinator keeps and
-//! the assignment that a worker receives (JSON), so that the three cannot drift apart. Unknown keys
-//! are errors that name the nearest known key, because a misspelt `clip` that is silently ignored
-//! costs a week of training.
+//! The same types describe the TOML file that a user writes, the record that the coordinator stores and the
+//! JSON that a worker receives, so the three cannot drift apart. An unknown key is an error that suggests the
+//! nearest known key, because silently ignoring a misspelt `clip` could waste a week of training.
 
 use algorithms::{
     average::Averages,
@@ -63,133 +62,142 @@ pub use shares::SHARES;
 pub use stragglers::StragglerSpec;
 pub use topology::{BarrierSpec, Mixing, TopologySpec};
 
-/// A run as a person writes it. See `deploy/samples/run.toml` for every key.
+/// The specification of a training run. `deploy/samples/run.toml` shows every key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RunSpec {
-    /// Name of the run, for people; letters, digits, `-`, `_` and `.`, at most 48.
+    /// Name of the run: at most 48 letters, digits, `-`, `_` and `.`.
     pub name: String,
-    /// Place of the aggregation.
+    /// Whether a coordinator aggregates updates or peers exchange models directly. Default: `federated`.
     #[serde(default)]
     pub mode: Mode,
-    /// How many rounds are committed before the run is finished; at least 1.
+    /// Number of rounds to train, from 1 to 10,000,000.
     pub rounds: u64,
-    /// Everything random in the run derives from this number.
+    /// Random seed of the run. Default: 0.
     #[serde(default)]
     pub seed: u64,
-    /// The network that is trained.
+    /// The model to train.
     pub model: ModelSpec,
-    /// The data set, by the name that workers know it by; a model of one's own may do without.
+    /// The dataset and its preprocessing. Optional for a custom model.
     #[serde(default)]
     pub data: DataSpec,
-    /// The algorithm and its hyper-parameters.
+    /// The training algorithm and its hyperparameters. Default: `fedavg`.
     #[serde(default)]
     pub algorithm: AlgorithmSpec,
-    /// Local training on a worker.
+    /// Local training on each worker.
     #[serde(default)]
     pub local: LocalSpec,
-    /// Cohort of a round, and how long a round may last.
+    /// Which workers take part in a round, and how long a round may last.
     #[serde(default)]
     pub cohort: CohortSpec,
-    /// Evaluation of the global model: when, and on what.
+    /// When the global model is evaluated, and on which data.
     #[serde(default)]
     pub evaluation: EvaluationSpec,
-    /// Averages of the global model over rounds, which are evaluated and exported beside it.
+    /// Averages of the global model over rounds. They are evaluated and exported along with the model.
+    /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub average: Option<Averages>,
-    /// Older server vectors that a coordinator keeps, to train the run again without a worker; absent: none.
+    /// Checkpoints that the coordinator retains so that a worker can be unlearned. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<HistorySpec>,
-    /// Conditions that an update must satisfy before it is counted.
+    /// Checks that an update must pass before it is aggregated.
     #[serde(default)]
     pub vetting: VettingSpec,
-    /// Parts of the model that each worker keeps for itself; absent: none.
+    /// Personalisation: tensors that stay local to each worker. Default: all tensors are shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub personal: Option<PersonalSpec>,
-    /// How updates are made smaller on their way; absent: not at all.
+    /// Compression of uploaded updates. Default: no compression.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<CompressionSpec>,
-    /// How the updates of a round become one; absent: their mean, as the algorithm weighs them.
+    /// Aggregation rule for the updates of a round, such as a Byzantine-robust rule. Default: the mean,
+    /// weighted as the algorithm specifies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub combiner: Option<Combiner>,
-    /// Clients that lie, in a simulation alone.
+    /// Byzantine clients. Simulation only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attack: Option<AttackSpec>,
-    /// How the speeds of clients differ, in a simulation alone.
+    /// Differences in client speed. Simulation only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stragglers: Option<StragglerSpec>,
-    /// Differential privacy: what is promised and by which mechanism; absent: no promise. See
-    /// `deploy/samples/run-private.toml` for every key.
+    /// Differential privacy: the guarantee and the mechanism that provides it. Default: no differential
+    /// privacy. `deploy/samples/run-private.toml` shows every key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub privacy: Option<privacy::PrivacySpec>,
-    /// Secure aggregation; absent: the coordinator sees each update.
+    /// Secure aggregation. Without this section, the coordinator sees each individual update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secure: Option<SecureSpec>,
-    /// How updates are taken in without rounds that anybody waits for; absent: in rounds.
+    /// Asynchronous training. Default: synchronous rounds.
     #[serde(default, rename = "async", skip_serializing_if = "Option::is_none")]
     pub asynchronous: Option<AsyncSpec>,
-    /// How peers mix, for `mode = "decentralised"` alone.
+    /// The peers' communication graph and synchronisation. Only for `mode = "decentralised"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topology: Option<TopologySpec>,
 }
 
-/// Place of the aggregation.
+/// Where aggregation takes place.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// A coordinator aggregates.
+    /// A coordinator aggregates the workers' updates.
     #[default]
     Federated,
-    /// Peers mix over a graph, without a coordinator: `starling peer`.
+    /// Peers average their models over a graph, without a coordinator. Start each peer with `starling peer`.
     Decentralised,
 }
 
-/// The data, and how simulation and demo share it out.
+/// The dataset, its preprocessing, and how simulations and the demo partition it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DataSpec {
-    /// The name under which workers and the coordinator configure the data set.
+    /// Name of the dataset in the worker and coordinator configurations. For a custom model, the default is
+    /// the model's name.
     #[serde(default)]
     pub name: String,
-    /// How one data set is divided among workers that were given a share number (demo, simulation).
+    /// How one dataset is partitioned among simulated clients, or among workers configured with a shard
+    /// number as in the demo.
     #[serde(default)]
     pub partition: Option<PartitionSpec>,
-    /// Seed of the division alone, so that runs with other seeds have the same one; absent: the run's.
+    /// Separate seed for partitioning, so that runs with different seeds can use the same partition. Default:
+    /// the run's `seed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition_seed: Option<u64>,
-    /// Feature noise, in a simulation alone: variance of what is added to the inputs of the last client, of which client
-    /// i of N has the share i / N.
+    /// Variance of the feature noise added to the last client's inputs, from 0 to 1000. Client i of N gets i
+    /// / N of this variance. Simulation only. Default: 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub noise: f64,
-    /// Random flips and crops of training images.
+    /// Applies random flips and crops to training images. Default: `false`.
     #[serde(default)]
     pub augment: bool,
-    /// Characters in one training sequence of a text data set.
+    /// Length of a training sequence in a text dataset, from 2 to 65,536 characters. Default: 80.
     #[serde(default = "default_sequence")]
     pub sequence: usize,
-    /// Schema of the data, such as a table's columns with order and scale; absent: as each source has it.
+    /// Schema of the data, such as the order, types and scaling of a table's columns. Default: derived from
+    /// the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schema: Option<schema::Schema>,
-    /// Rows and columns that images are scaled to; absent: all have one size.
+    /// Size in pixels to which images are resized: one number, or `[height, width]`. Without it, all images
+    /// must have the same size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<Size>,
-    /// How images of another form get that size; absent: the middle is kept.
+    /// How images with a different aspect ratio are resized. Default: `crop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fit: Option<Fit>,
-    /// Whether the column to predict holds classes or a number, where sites' whole numbers could be either; absent: the
-    /// schema says it, or each site.
+    /// Whether an integer label column holds classes (classification) or a number (regression). By default
+    /// the schema decides, or else each site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub predicts: Option<Predicts>,
-    /// Weight of each class in the training loss, by name or number; 1 for classes that are left out.
+    /// Weight of each class in the training loss, from 0.001 to 1000, keyed by class name or index. Unlisted
+    /// classes have weight 1.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub class_weights: BTreeMap<String, f64>,
 }
 
 impl DataSpec {
-    /// Weights of these classes in the training loss; none where all are 1. Classes without a name are numbered from 0.
+    /// Returns the loss weight of each class in `classes`, or an empty vector if no weights are set. Unnamed
+    /// classes are numbered from 0.
     ///
     /// # Errors
-    /// If a class is named that there is not.
+    /// Fails if `class_weights` names an unknown class.
     pub fn weights_of(&self, classes: &[String]) -> Result<Vec<f32>, SpecError> {
         if self.class_weights.is_empty() {
             return Ok(Vec::new());
@@ -198,7 +206,7 @@ impl DataSpec {
         for (name, weight) in &self.class_weights {
             let at = classes.iter().position(|class| schema::fold(class) == schema::fold(name));
             let Some(at) = at else {
-                let text = format!("`{name}` is no class; expected {}", classes.join(", "));
+                let text = format!("`{name}` is not a class; expected {}", classes.join(", "));
                 return Err(SpecError::new("data.class_weights", text));
             };
             weights[at] = *weight as f32;
@@ -239,66 +247,73 @@ fn default_sequence() -> usize {
     80
 }
 
-/// How a data set is divided among clients.
+/// How a dataset is partitioned among clients.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum PartitionSpec {
-    /// Shuffled, equal sizes.
+    /// IID: examples are shuffled and split into shards of equal size.
     Iid {},
-    /// Label skew by a symmetric Dirichlet distribution.
+    /// Non-IID label skew, sampled from a symmetric Dirichlet distribution.
     Dirichlet {
-        /// Concentration; small is heterogeneous.
+        /// Dirichlet concentration, above 0. Smaller values make clients more heterogeneous.
         alpha: f64,
-        /// `true`: equal sizes, each client draws classes from its prior and exhausted classes
-        /// refill (FL-Simulator). `false`: each class is divided among clients, sizes differ (pFedPT).
+        /// If `true`, shards have equal sizes: each client samples classes from its prior, and exhausted
+        /// classes are refilled (as in FL-Simulator). If `false`, each class is split among the clients, so
+        /// shard sizes differ (as in pFedPT). Default: `false`.
         #[serde(default)]
         replacement: bool,
     },
-    /// Each client holds a few classes only.
+    /// Non-IID label skew in which each client holds only a few classes.
     Pathological {
-        /// Classes per client.
+        /// Number of classes per client, at least 1.
         classes: usize,
     },
-    /// Division by the key that the data carries (speaker of a text, folder of an image, column of a CSV).
+    /// Partitions by a key in the data: the speaker of a text, the folder of an image or a column of a CSV
+    /// file.
     Natural {},
-    /// Division that a file gives, for simulations: a client's name for each example, or each client's examples.
+    /// Reads the partition from a file. Simulation only.
     File {
-        /// Text with a name in each line, or JSON with a list of numbers for each name.
+        /// Path of a text file with one client name per example, each on its own line, or of a JSON file that
+        /// maps each client name to a list of example indices.
         path: String,
     },
-    /// IID labels, sizes by a power law: client `i` gets a share proportional to `(i+1)^-exponent`.
+    /// IID labels with power-law shard sizes: the size of shard `i` is proportional to `(i+1)^-exponent`.
     Size {
-        /// Exponent of the power law; 0 gives equal sizes.
+        /// Exponent of the power law, at least 0. An exponent of 0 gives equal sizes.
         exponent: f64,
     },
-    /// IID labels, sizes by a symmetric Dirichlet distribution (quantity skew of NIID-Bench).
+    /// IID labels with shard sizes sampled from a symmetric Dirichlet distribution (the quantity skew of
+    /// NIID-Bench).
     Quantity {
-        /// Concentration; small makes sizes differ much.
+        /// Dirichlet concentration, above 0. Smaller values make shard sizes more unequal.
         alpha: f64,
     },
 }
 
-/// Cohort of a round, and how long a round may last.
+/// Which workers take part in a round, and how long a round may last.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CohortSpec {
-    /// Share of the eligible workers that takes part in a round; exclusive with `size`.
+    /// Fraction of the eligible workers sampled for each round: above 0 and at most 1. Cannot be combined
+    /// with `size`. Default: all workers.
     pub fraction: Option<f64>,
-    /// Number of workers that take part in a round; exclusive with `fraction`.
+    /// Number of workers sampled for each round. Cannot be combined with `fraction`. Default: all workers.
     pub size: Option<usize>,
-    /// How a cohort is drawn; absent: uniformly.
+    /// How the workers of a round are sampled. Default: uniformly.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sampler: Option<Sampler>,
-    /// Number of clients of the whole federation, N: what a private run divides by. Declared, so that
-    /// ε and the model do not depend on who happens to be connected.
+    /// Total number of clients in the federation (N), which determines the denominator of a differentially
+    /// private mean. It is declared so that ε and the model do not depend on which workers happen to be
+    /// connected.
     pub population: Option<u64>,
-    /// A round commits with at least so many updates.
+    /// Minimum number of updates needed to commit a round. Default: 1.
     pub min_updates: usize,
-    /// The first round opens when so many eligible workers are connected.
+    /// Number of eligible workers that must be connected before the first round starts. Default: 1.
     pub min_workers: usize,
-    /// A round closes after so many seconds with the updates that it has, if they are enough.
+    /// Round timeout in seconds. After it, the round closes with the updates received so far, if there are at
+    /// least `min_updates`. Default: 600.
     pub deadline_s: u64,
-    /// How long a round waits for a cohort member whose connection is lost.
+    /// Seconds that a round waits for a disconnected cohort member to reconnect. Default: 30.
     pub rejoin_s: u64,
 }
 
@@ -317,39 +332,42 @@ impl Default for CohortSpec {
     }
 }
 
-/// Evaluation of the global model: when, and on what.
+/// When the global model is evaluated, and on which data.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[allow(clippy::struct_excessive_bools, reason = "keys of a file")]
 pub struct EvaluationSpec {
-    /// Evaluate after every so many rounds, and after the last; 0: never.
+    /// Number of rounds between evaluations. The last round is also evaluated. 0 disables evaluation.
+    /// Default: 1.
     pub every: u64,
-    /// Whether the coordinator's held-out set is used, if it has one for this data set.
+    /// Evaluates on the coordinator's held-out set, if it has one for this dataset. Default: `true`.
     pub central: bool,
-    /// Whether the workers' held-out sets are used.
+    /// Evaluates on the workers' held-out sets. Default: `false`.
     pub federated: bool,
-    /// Workers also tell which classes they took for which and sums from which the calibration error and the areas under
-    /// the ROC curves follow. The coordinator then learns how many held-out examples of each class a worker has, and about
-    /// how high they score.
+    /// Makes workers also report a confusion matrix and the sums needed for calibration error and ROC AUC.
+    /// This reveals to the coordinator how many held-out examples of each class a worker has, and roughly how
+    /// they score. Requires `federated`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub details: bool,
-    /// Where a held-out set is divided among workers, each gets examples with its own mix of training labels
-    /// instead of the whole set's: what personal models are for.
+    /// When a held-out set is partitioned among workers, gives each worker the same label distribution as its
+    /// training data. Use this to evaluate personalised models. Requires `federated`. Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub matched: bool,
-    /// Epochs that each client trains the final model on its own data before it is judged once more, in a simulation
-    /// alone; 0: none.
+    /// Number of epochs for which each client fine-tunes the final model on its own data before one more
+    /// evaluation, at most 1000. Simulation only. Default: 0 (no fine-tuning).
     #[serde(skip_serializing_if = "is_no_epoch")]
     pub tuned: u32,
-    /// Share of the clients that never take part, and on which the final model is judged, in a simulation alone.
+    /// Fraction of clients that never train and are used to evaluate the final model: at least 0 and below 1.
+    /// Simulation only. Default: 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub held_out_clients: f64,
-    /// How long federated evaluation waits for reports.
+    /// Seconds that federated evaluation waits for the workers' results. Default: 120.
     pub deadline_s: u64,
-    /// Criterion of the best round; absent: no round is named.
+    /// Metric that selects the best round: a name such as `"loss"`, or a table such as `{ metric = "loss",
+    /// goal = "min" }`. Default: no best round is selected.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "selection::criterion")]
     pub best: Option<Criterion>,
-    /// Condition on which the run stops before its last round; absent: never.
+    /// Early stopping: ends the run when the `best` metric stops improving. Default: train for all rounds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop: Option<Patience>,
 }
@@ -371,13 +389,14 @@ impl Default for EvaluationSpec {
     }
 }
 
-/// Conditions that an update must satisfy before it is counted.
+/// Checks that an update must pass before it is aggregated.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct VettingSpec {
-    /// Largest L2 norm of an uploaded vector; absent: only the range of the fixed-point format.
+    /// Maximum L2 norm of an uploaded vector, above 0. By default, only the range of the fixed-point format
+    /// limits an update.
     pub max_norm: Option<f64>,
-    /// A worker is quarantined after so many rejected updates in a row.
+    /// Number of consecutive rejected updates after which a worker is quarantined. Default: 3.
     pub quarantine_after: u32,
 }
 

@@ -1,8 +1,8 @@
-//! How large a run file and a model may be.
+//! Size limits for run files and models.
 
-/// Largest run file; one with a schema of thousands of columns is long.
+/// Maximum size of a run file, in bytes. It allows for a schema with thousands of columns.
 pub const SPEC_BYTES: usize = 2 * 1024 * 1024;
-/// Most characters in a window of a text.
+/// Maximum length of a text sequence, in characters.
 pub const SEQUENCE_MAX: usize = 65_536;
-/// Largest model that a run may name, in scalars (64 GiB as f32).
+/// Maximum number of parameters in a model (64 GiB as f32).
 pub const PARAMETERS_MAX: u64 = 1 << 34;

@@ -1,50 +1,52 @@
-//! `[local]`: training on a worker: its length, mini-batches and learning rate.
+//! The `[local]` section: the duration, mini-batches, learning rate and optimiser of training on a worker.
 
 use super::{EstimateSpec, Optimizer, RunSpec, SpecError, check::require, estimate, optimizer};
 use algorithms::schedule::{Growth, Schedule};
 use privacy::spec::MechanismKind;
 use serde::{Deserialize, Serialize};
 
-/// Examples in the largest mini-batch.
+/// Maximum mini-batch size, in examples.
 const BATCH_MAX: usize = 1_000_000;
 
-/// Local training on a worker.
+/// Local training on each worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LocalSpec {
-    /// Passes over the worker's data in a round; ignored when `steps` is given.
+    /// Number of passes over the worker's data in each round. Ignored if `steps` is set. Default: 1.
     pub epochs: u32,
-    /// Exact number of local steps in a round.
+    /// Exact number of local steps in each round. Overrides `epochs`.
     pub steps: Option<u32>,
-    /// Examples in a mini-batch.
+    /// Mini-batch size, from 1 to 1,000,000 examples. Default: 50.
     pub batch: usize,
-    /// How `batch` grows over the rounds; absent: not at all.
+    /// Schedule by which `batch` grows over the rounds. Default: a constant batch size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub growth: Option<Growth>,
-    /// Parts of a mini-batch that are computed one after the other, whose gradients are added up: a step needs
-    /// the memory of a part.
+    /// Gradient accumulation: the number of micro-batches into which each mini-batch is split, from 1 to
+    /// `batch`. A step then needs only the memory of one micro-batch. Default: 1.
     #[serde(skip_serializing_if = "is_one")]
     pub accumulate: usize,
-    /// Learning rate of round 0.
+    /// Initial learning rate, above 0. Default: 0.05.
     pub lr: f32,
-    /// The learning rate of round t is `lr · lr_decay^t`, times what `schedule` and `warmup` say.
+    /// Learning rate decay per round: above 0 and at most 1. Round t uses `lr · lr_decay^t`, multiplied by
+    /// the factors from `schedule` and `warmup`. Default: 1.
     pub lr_decay: f32,
-    /// How the learning rate falls over the rounds; absent: by `lr_decay` alone.
+    /// Learning rate schedule over the rounds. By default, only `lr_decay` applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
-    /// Rounds over which the learning rate grows to its first value, in equal steps.
+    /// Number of rounds over which the learning rate rises linearly to its initial value. Must be less than
+    /// `rounds`. Default: 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub warmup: u64,
-    /// Weight decay, outside the clip.
+    /// Weight decay, at least 0. It is not affected by gradient clipping. Default: 0.
     pub weight_decay: f32,
-    /// Clipping norm of a local gradient, over the whole vector; absent: no clipping.
+    /// Maximum L2 norm of a local gradient, taken over all parameters. Default: no clipping.
     pub clip: Option<f32>,
-    /// Vector that the clip acts on.
+    /// Which vector `clip` applies to. Default: `clean`.
     pub clip_mode: ClipMode,
-    /// Optimizer of the local steps; absent: plain SGD.
+    /// Optimiser for the local steps. Default: plain SGD.
     #[serde(skip_serializing_if = "Optimizer::is_plain")]
     pub optimizer: Optimizer,
-    /// How gradients are estimated from losses; absent: they are computed.
+    /// Estimates gradients from loss values (zeroth-order optimisation). Default: exact gradients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub estimate: Option<EstimateSpec>,
 }
@@ -59,14 +61,15 @@ fn is_one(number: &usize) -> bool {
     *number == 1
 }
 
-/// Vector that gradient clipping acts on (`algorithms::local` has the formulas).
+/// Which vector gradient clipping applies to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClipMode {
-    /// The loss gradient alone; prox and correction are added exactly.
+    /// Clips only the loss gradient. The proximal and correction terms are added unclipped.
     #[default]
     Clean,
-    /// Gradient plus correction vector, prox split around the clip, as FL-Simulator's code does.
+    /// Clips the gradient plus the correction vector, and applies the proximal term partly before and partly
+    /// after clipping. This reproduces FL-Simulator's code.
     Compat,
 }
 
@@ -130,12 +133,12 @@ fn check_batch(spec: &RunSpec) -> Result<(), SpecError> {
         return Ok(());
     }
     require(growth.is_none(), "local.growth", || {
-        "`dp_sgd` draws the records of a step at the rate of `privacy.sampling`, which every step was paid \
-         for; leave the key out"
+        "`dp_sgd` samples each batch at the fixed rate of `privacy.sampling`, which the privacy \
+         accounting assumes; leave the key out"
             .into()
     })?;
     require(accumulate == 1, "local.accumulate", || {
-        "`dp_sgd` computes the records of a step in groups of its own; leave the key out".into()
+        "`dp_sgd` already splits each batch into micro-batches; leave the key out".into()
     })
 }
 
@@ -170,8 +173,8 @@ mod tests {
             ("growth={kind='step',every=2,factor=0.5,max=20}\n", "", "`factor` is 0.5"),
             ("growth={kind='steps',every=2,factor=2.0,max=20}\n", "", "did you mean `step`"),
             ("growth={kind='linear',add=1,max=20,factor=2}\n", "", "unknown field `factor`"),
-            ("growth={kind='linear',add=1,max=20}\n", private, "`dp_sgd` draws"),
-            ("accumulate=2\n", private, "in groups of its own"),
+            ("growth={kind='linear',add=1,max=20}\n", private, "`dp_sgd` samples"),
+            ("accumulate=2\n", private, "into micro-batches"),
         ] {
             let error = RunSpec::from_toml(&[GOOD, keys, rest].concat()).unwrap_err().to_string();
             assert!(error.contains(want), "{keys}: {error}");

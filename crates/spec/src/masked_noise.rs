@@ -1,40 +1,41 @@
-//! `[privacy]` beside `[secure]`: what a promise still needs when the coordinator sees no update but the sum of a round.
+//! Validation of runs that combine `[privacy]` with `[secure]`, where the coordinator sees only each round's
+//! sum.
 //!
-//! Noise shares were made for it: with masks they hold against the coordinator, too, so that each worker pays for its
-//! uploads itself. Whatever would need a single update, or a cohort that is a secret, is refused by name.
+//! With secure aggregation, noise shares also protect against the coordinator, so each worker accounts for
+//! its own uploads. Settings that need individual updates or a secret cohort are rejected.
 
 use super::{RunSpec, SpecError, check::require, secure::MEMBERS_MAX};
 use privacy::{Adjacency, PrivacySpec};
 
-/// Refuses what would make the promise of a run with masks untrue, or cannot be paid for with them.
+/// Rejects privacy settings that secure aggregation would invalidate or cannot support.
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(privacy) = &spec.privacy else { return Ok(()) };
     if !spec.has_private_sum() {
         return Ok(());
     }
     require(spec.secret_rate().is_none(), "privacy.sampling", || {
-        "members of a round with [secure] know each other, so that no draw is a secret; expected `everyone` or a \
-         `participation` cap"
+        "members of a round with [secure] know each other, so sampling cannot be secret; expected \
+         `everyone` or a `participation` cap"
             .into()
     })?;
     require(privacy.adjacency() != Adjacency::AddRemove, "privacy.adjacency", || {
-        "members of a round with [secure] know each other, so that nobody can hide that a client was there; expected \
-         `zero_out` or `replace_one`"
+        "members of a round with [secure] know each other, so a client's participation cannot be \
+         hidden; expected `zero_out` or `replace_one`"
             .into()
     })?;
     require(privacy.adaptive().is_none(), "privacy.adaptive_clipping", || {
-        "the coordinator would count the updates within the norm one by one, and [secure] hides them; remove the key, \
-         or remove [secure]"
+        "adaptive clipping needs the norm of each update, which [secure] hides; remove the key, or \
+         remove [secure]"
             .into()
     })?;
     require(privacy.metrics().is_none(), "privacy.metrics", || {
-        "the coordinator would add up the losses of single updates, and [secure] hides them; remove the key, or remove \
-         [secure]"
+        "private metrics need the loss of each update, which [secure] hides; remove the key, or \
+         remove [secure]"
             .into()
     })?;
     require(spec.expected_clients() <= MEMBERS_MAX as f64, "cohort.population", || {
         format!(
-            "{} clients in a round, but with [secure] at most {MEMBERS_MAX} take part; draw fewer by `cohort.size`",
+            "{} clients in a round, but with [secure] at most {MEMBERS_MAX} take part; sample fewer with `cohort.size`",
             spec.expected_clients()
         )
     })?;
@@ -46,8 +47,9 @@ fn check_shares(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecError> 
     let updates = spec.cohort.min_updates;
     require(updates as u64 > least.get(), "cohort.min_updates", || {
         format!(
-            "{updates}, with `privacy.least_shares` = {least}: masks make the promise hold against the coordinator, which \
-             one of the workers may help; expected at least {}, and one more for each further one",
+            "{updates}, with `privacy.least_shares` = {least}: with [secure] the guarantee must hold \
+             even if a worker colludes with the coordinator; expected at least {}, plus one for each \
+             further colluding worker",
             least.get().saturating_add(1)
         )
     })

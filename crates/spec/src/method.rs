@@ -1,4 +1,4 @@
-//! Demands of a decentralised algorithm on the rest of a run file, beside a graph.
+//! Requirements that a decentralised algorithm places on the rest of the run file.
 
 use super::{RunSpec, SpecError, check::require, topology::Weighting};
 use algorithms::{compress::Compressor, own::PeerProgram};
@@ -10,10 +10,10 @@ use gossip::{
     rule::{Chosen, Local},
 };
 
-/// Models of so many scalars stand for others where a compressor's size is told for each scalar.
+/// Model size at which a compressor's bytes per parameter are estimated.
 const MANY: usize = 1 << 20;
 
-/// Refuses what the algorithm cannot do, and reads its compressor.
+/// Rejects settings that the algorithm does not support, and returns its compressor, if any.
 pub(super) fn check(
     spec: &RunSpec,
     chosen: &Chosen,
@@ -32,25 +32,25 @@ pub(super) fn check(
         format!("`{name}` tracks the gradients of plain steps: `rho`, `momentum` and `prox` must be 0")
     })?;
     require(method != Method::Tracking || spec.privacy.is_none(), "privacy", || {
-        format!("`{name}` sends gradients, whose sum over the rounds a promise for changes does not cover")
+        format!("`{name}` sends gradients, which the privacy guarantee for model updates does not cover")
     })?;
     let own_step = momentum != 0.0 || matches!(method, Method::Tracking | Method::Momentum { .. });
     require(!own_step || spec.local.optimizer.is_plain(), "local.optimizer", || {
-        format!("`{name}` has a momentum of its own or computes with plain steps; leave the key out")
+        format!("`{name}` has its own momentum or assumes plain SGD steps; leave the key out")
     })?;
     let weighted = spec.topology.as_ref().is_some_and(|topology| topology.weighting == Weighting::Examples);
     require(!weighted || method != Method::Tracking, "topology.weighting", || {
         format!("`{name}` tracks the mean gradient of the peers, expected \"peers\"")
     })?;
     require(!weighted || spec.privacy.is_none(), "topology.weighting", || {
-        "peers would tell on how many examples they train, which [privacy] does not cover; expected \"peers\""
+        "peers would reveal their number of training examples, which [privacy] does not cover; expected \"peers\""
             .into()
     })?;
     if !matches!(method, Method::Compressed { .. } | Method::Relay) {
         return Ok(None);
     }
     require(barrier == Barrier::Synchronous, "topology.barrier", || {
-        format!("`{name}` needs rounds in step, expected \"synchronous\"")
+        format!("`{name}` needs synchronous rounds, expected \"synchronous\"")
     })?;
     let kind = schedule.topology().name();
     require(schedule.period() == Some(1), "topology.kind", || {
@@ -68,7 +68,7 @@ pub(super) fn check(
     Ok(Some(compressor))
 }
 
-/// Refuses what formulas for peers cannot be combined with.
+/// Rejects settings that are incompatible with a custom decentralised algorithm.
 pub(super) fn check_own_peers(spec: &RunSpec, program: &PeerProgram) -> Result<(), SpecError> {
     let name = &program.name;
     let weighted = spec.topology.as_ref().is_some_and(|topology| topology.weighting == Weighting::Examples);
@@ -78,7 +78,8 @@ pub(super) fn check_own_peers(spec: &RunSpec, program: &PeerProgram) -> Result<(
     let has_public_steps = spec.privacy.is_none() || spec.local.steps.is_some();
     require(has_public_steps || !program.takes_gradients(), "local.steps", || {
         format!(
-            "`{name}` takes gradients, which would tell in a private run how many examples a peer has; set it"
+            "`{name}` takes gradients, so in a private run the step count would reveal how many \
+             examples a peer has; set a fixed number of steps"
         )
     })?;
     require(!program.takes_gradients() || spec.local.optimizer.is_plain(), "local.optimizer", || {
@@ -86,13 +87,14 @@ pub(super) fn check_own_peers(spec: &RunSpec, program: &PeerProgram) -> Result<(
     })
 }
 
-/// Bytes of one message as a line in d; of a compressor, what it makes of a long vector.
+/// Returns the message size as a linear function of the parameter count. For a compressor, the slope is
+/// measured on a long vector.
 pub(super) fn message(method: Method, compressor: Option<Compressor>) -> Bytes {
     let plain = |per_parameter, fixed| Bytes { per_parameter, fixed };
     match (method, compressor) {
         (Method::Tracking, _) => plain(8.0, 0.0),
         (Method::Relay, _) => plain(4.0, 4.0),
-        // By the shapes of the model, which are not known here.
+        // The size of a low-rank message depends on the tensor shapes, which are unknown here.
         (_, None | Some(Compressor::LowRank { .. })) => plain(4.0, 0.0),
         (_, Some(compressor)) => plain(compressor.size(&[], MANY) as f64 / MANY as f64, 0.0),
     }

@@ -1,97 +1,100 @@
-//! `[model]`: which network is trained, with its own keys.
+//! The `[model]` section: the network to train and its parameters.
 
 use super::ExternalModel;
 use serde::{Deserialize, Serialize};
 
-/// The network and its own keys.
+/// The model to train, selected by `kind`.
 ///
-/// Inputs come from the data set: images are `channels × height × width`, text is a sequence of
-/// character indices. Parameter names and layouts are PyTorch's.
+/// The dataset determines the input shape: images are `channels × height × width`, and text is a sequence of
+/// character indices. Parameter names and layouts follow PyTorch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ModelSpec {
     /// Multinomial logistic regression.
     Linear {},
-    /// Fully connected with ReLU.
+    /// Multilayer perceptron with ReLU activations.
     Mlp {
-        /// Widths of the hidden layers.
+        /// Width of each hidden layer, from 1 to 65,536. At most 64 layers. Default: `[200, 200]`.
         #[serde(default = "default_hidden")]
         hidden: Vec<usize>,
     },
     /// LeNet-5 with ReLU and max pooling.
     Lenet {},
-    /// Two 5×5 convolutions (32, 64) with max pooling and a hidden layer of 512 (McMahan et al. 2017).
+    /// Two 5×5 convolutions (32 and 64 channels) with max pooling, then a hidden layer of 512 units (McMahan
+    /// et al. 2017).
     Cnn {},
     /// ResNet-18 with group norm instead of batch norm.
     #[serde(rename = "resnet18-gn")]
     Resnet18Gn {
-        /// The first convolution.
+        /// Variant of the first convolution. Default: `cifar`.
         #[serde(default)]
         stem: Stem,
     },
     /// Character-level LSTM that predicts the next character at each position.
     CharLstm {
-        /// Width of the character embedding.
+        /// Width of the character embedding. Default: 8.
         #[serde(default = "default_embedding")]
         embedding: usize,
-        /// Width of the hidden state.
+        /// Width of the hidden state. Default: 256.
         #[serde(default = "default_lstm_hidden")]
         hidden: usize,
-        /// Stacked layers.
+        /// Number of stacked LSTM layers, from 1 to 16. Default: 2.
         #[serde(default = "default_lstm_layers")]
         layers: usize,
     },
-    /// Character-level decoder-only transformer (GPT-2's block, learned positions).
+    /// Character-level decoder-only transformer with GPT-2 blocks and learned position embeddings.
     CharGpt {
-        /// Width of the residual stream.
+        /// Width of the residual stream. Default: 128.
         #[serde(default = "default_gpt_width")]
         width: usize,
-        /// Attention heads; must divide `width`.
+        /// Number of attention heads. Must divide `width`. Default: 4.
         #[serde(default = "default_gpt_heads")]
         heads: usize,
-        /// Blocks.
+        /// Number of transformer blocks, from 1 to 128. Default: 4.
         #[serde(default = "default_gpt_layers")]
         layers: usize,
     },
-    /// Another model that sees its images with a trainable frame added to them: a visual prompt.
+    /// A base model with a visual prompt: a trainable frame that is added to each input image.
     Prompted {
-        /// Width of the frame, in pixels.
+        /// Width of the frame, from 1 to 64 pixels. Default: 2.
         #[serde(default = "default_padding")]
         padding: usize,
-        /// The model.
+        /// The model that receives the prompted images.
         base: Box<ModelSpec>,
     },
-    /// A model of somebody else that only answers: what is trained is added to its inputs.
+    /// Black-box prompt tuning: trains a prompt that is added to the inputs of a model that can only be
+    /// queried.
     BlackBox {
-        /// Name of the provider, which each worker's configuration has an address for.
+        /// Name of the provider that serves the model. Each worker's configuration maps this name to an
+        /// address.
         provider: String,
-        /// Numbers that are added to every image.
+        /// The trainable prompt that is added to every image.
         prompt: PromptSpec,
-        /// Scores that it gives for an input.
+        /// Number of class scores that the provider returns for each input, at least 2.
         classes: usize,
     },
-    /// A model of somebody's own, which workers train outside this program.
+    /// A custom model, such as a PyTorch module, that workers provide.
     External(ExternalModel),
-    /// A bare vector that no step changes: for measuring the round without training.
+    /// A plain vector that training never changes. Use it to benchmark rounds without the cost of training.
     Flat {
-        /// Number of scalars.
+        /// Number of parameters in the vector.
         parameters: usize,
     },
 }
 
-/// Numbers that are added to every image before a model sees it.
+/// Shape of the trainable prompt that is added to every input image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum PromptSpec {
-    /// A frame, with a number for each of its pixels and channels.
+    /// A frame around the image, with one parameter per pixel and channel.
     Frame {
-        /// Width of the frame, in pixels.
+        /// Width of the frame, from 1 to 64 pixels. Default: 2.
         #[serde(default = "default_padding")]
         padding: usize,
     },
-    /// `size × size` numbers, each for a block of pixels in all channels.
+    /// A grid of `size × size` parameters. Each is added to one block of pixels in all channels.
     Grid {
-        /// Blocks in a row and in a column.
+        /// Number of blocks per row and per column, from 1 to 64.
         size: usize,
     },
 }
@@ -100,10 +103,11 @@ pub enum PromptSpec {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stem {
-    /// 3×3, stride 1, no pooling, no bias in the last layer (FedSLR).
+    /// A 3×3 convolution with stride 1 and no pooling. The network's last layer has no bias (as in FedSLR).
     #[default]
     Cifar,
-    /// 7×7, stride 2, then 3×3 max pooling, torchvision's ImageNet stem (FL-Simulator).
+    /// torchvision's ImageNet stem: a 7×7 convolution with stride 2, then 3×3 max pooling (as in
+    /// FL-Simulator).
     Imagenet,
 }
 

@@ -1,9 +1,9 @@
-//! Names that people choose and machines store: checked once, at the border.
+//! Worker names and run IDs, which are validated once, when they are parsed.
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
-/// A name is malformed.
+/// The error returned for an invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{given}` is not a valid {what}: expected 1 to 64 letters, digits, `-`, `_` or `.`, not starting with `.`"
@@ -29,7 +29,7 @@ macro_rules! name {
         pub struct $type(String);
 
         impl $type {
-            /// The text.
+            /// Returns the name as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -71,7 +71,7 @@ name!(
     "worker name"
 );
 name!(
-    /// A run's id: its name and a number that the coordinator gave it.
+    /// A run's ID: its name followed by a number that the coordinator assigns.
     RunId,
     "run id"
 );

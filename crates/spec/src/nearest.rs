@@ -1,6 +1,6 @@
-//! "Did you mean": every unknown key or name is answered with the nearest known one.
+//! "Did you mean" suggestions for unknown keys and names.
 
-/// The candidate nearest to `given`, if any is near enough to be a slip.
+/// Returns the candidate closest to `given` by edit distance, if it is close enough to suggest a typo.
 pub fn nearest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     known
         .into_iter()
@@ -10,7 +10,7 @@ pub fn nearest<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> Opt
         .map(|(_, candidate)| candidate)
 }
 
-/// A serde message about an unknown field or variant, with the nearest known one added.
+/// Appends a "did you mean" suggestion to a serde error about an unknown field or variant.
 pub fn explain(message: &str) -> String {
     let mut starts = ["unknown field", "unknown variant"].iter().filter_map(|start| message.find(start));
     let quoted = |start: usize| message[start..].split('`').skip(1).step_by(2).collect::<Vec<&str>>();

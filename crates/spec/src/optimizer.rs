@@ -1,10 +1,12 @@
-//! `[local] optimizer`: what a local step makes of its gradient, and which rules allow for it.
+//! The `[local] optimizer` key, and which algorithms support each optimiser.
 //!
-//! A rule that asks its workers for a better model takes it from any optimizer. So do the rules that keep duals
-//! (`feddyn`, `fedpd` and their kin): they ask for a solution of a local problem, and their fixed point is the same
-//! whoever finds it. A rule that divides a worker's change by steps and learning rate takes the result for the
-//! worker's mean gradient. With momentum that is right if the weights with which gradients count are added up in the
-//! place of the steps ([`algorithms::LocalRun::reach`]), else SCAFFOLD diverges; Adam has no such number.
+//! Algorithms that only need an improved local model work with any optimiser. So do primal-dual algorithms
+//! such as `feddyn` and `fedpd`, whose fixed point does not depend on how the local problem is solved.
+//!
+//! Other algorithms estimate a worker's mean gradient by dividing its update by the step count and the
+//! learning rate. With momentum, this is correct only if the step count is replaced by the sum of the
+//! gradients' weights ([`algorithms::LocalRun::reach`]). Without that correction, SCAFFOLD diverges. Adam has
+//! no equivalent quantity.
 
 use super::{ClipMode, RunSpec, SpecError, check::require};
 use algorithms::{
@@ -17,45 +19,45 @@ use algorithms::{
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Rules to name where another one cannot be used.
+/// Algorithms to suggest when the chosen one needs plain SGD.
 const WITH_ANY: &str = "fedavg, fedprox, fedadam, fedsam or feddyn";
-/// Reason against most of the other rules.
-const COUNTS: &str = "computes with a worker's steps and learning rate as those of plain SGD";
+/// The most common reason why an algorithm needs plain SGD.
+const COUNTS: &str = "assumes plain SGD when it uses a worker's steps and learning rate";
 
-/// The optimizer of local steps, with the formulas of `torch.optim`. Its state begins anew in each round.
+/// Optimiser for the local steps, with the same formulas as `torch.optim`. Its state is reset in each round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Optimizer {
     /// Stochastic gradient descent.
     Sgd {
-        /// Momentum, at least 0 and below 1; 0: none.
+        /// Momentum factor: at least 0 and below 1. Default: 0 (no momentum).
         #[serde(default)]
         momentum: f32,
-        /// Whether the momentum is Nesterov's.
+        /// Enables Nesterov momentum. Requires `momentum` above 0. Default: `false`.
         #[serde(default)]
         nesterov: bool,
     },
-    /// Adam; `weight_decay` is part of the gradient.
+    /// Adam. `weight_decay` is added to the gradient.
     Adam {
-        /// Decay of the first moment.
+        /// Decay rate of the first moment: at least 0 and below 1. Default: 0.9.
         #[serde(default = "default_beta1")]
         beta1: f32,
-        /// Decay of the second moment.
+        /// Decay rate of the second moment: at least 0 and below 1. Default: 0.999.
         #[serde(default = "default_beta2")]
         beta2: f32,
-        /// Added to the root of the second moment.
+        /// Term added to the square root of the second moment, above 0. Default: 1e-8.
         #[serde(default = "default_epsilon")]
         epsilon: f32,
     },
-    /// Adam whose `weight_decay` shrinks the weights beside the step.
+    /// AdamW: Adam with decoupled `weight_decay`.
     AdamW {
-        /// Decay of the first moment.
+        /// Decay rate of the first moment: at least 0 and below 1. Default: 0.9.
         #[serde(default = "default_beta1")]
         beta1: f32,
-        /// Decay of the second moment.
+        /// Decay rate of the second moment: at least 0 and below 1. Default: 0.999.
         #[serde(default = "default_beta2")]
         beta2: f32,
-        /// Added to the root of the second moment.
+        /// Term added to the square root of the second moment, above 0. Default: 1e-8.
         #[serde(default = "default_epsilon")]
         epsilon: f32,
     },
@@ -78,7 +80,7 @@ impl Default for Optimizer {
 }
 
 impl Optimizer {
-    /// Whether steps are those of plain SGD.
+    /// Returns whether this is SGD without momentum.
     pub fn is_plain(&self) -> bool {
         *self == Self::default()
     }
@@ -119,7 +121,7 @@ pub(super) fn check_keys(spec: &RunSpec) -> Result<(), SpecError> {
                 format!("`epsilon` is {epsilon}, expected a number above 0")
             })?;
             require(spec.local.clip_mode == ClipMode::Clean, "local.clip_mode", || {
-                "`compat` is a way to write a step of SGD; expected `clean` with Adam".into()
+                "`compat` applies only to SGD; expected `clean` with Adam".into()
             })
         }
     }
@@ -129,30 +131,34 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     if spec.local.optimizer.is_plain() {
         return Ok(());
     }
-    // Formulas tell it themselves: what they multiply by the steps may be 0 before the first round.
+    // Inspect the formulas of a custom algorithm, because a term that uses the step count may be 0 in the
+    // first round.
     let counts = spec.algorithm.program().is_some_and(|program| program.counts_steps());
     let reason = needs_plain_steps(algorithm).or(counts.then_some(COUNTS));
     let Some(reason) = reason else { return Ok(()) };
-    // A private run's sum is divided by steps that everybody knows to be plain.
+    // A private run divides its sum by a public step count, which assumes plain SGD.
     let has_momentum = spec.local.optimizer.momentum().is_some() && spec.privacy.is_none();
     if has_momentum && (own_takes_momentum(spec) || !counts && takes_momentum(algorithm)) {
         return Ok(());
     }
     let kind = &spec.algorithm.kind;
-    let detail = format!("`{kind}` {reason}; leave the key out, or use a rule such as {WITH_ANY}");
+    let detail = format!("`{kind}` {reason}; leave the key out, or use an algorithm such as {WITH_ANY}");
     Err(SpecError::new("local.optimizer", detail))
 }
 
-/// Whether the run's algorithm is one that somebody wrote for it and whose steps are plain: its formulas read the
-/// steps' reach as `run.steps`, and only its folds count them.
+/// Returns whether the run has a custom algorithm that supports momentum.
+///
+/// The algorithm must use plain local steps, and no accumulator may divide by the raw step count. Its
+/// formulas are unaffected, because `run.steps` gives them the momentum-adjusted step count.
 fn own_takes_momentum(spec: &RunSpec) -> bool {
     let counts = |program: &Program| program.folds.iter().any(|mean| mean.over == Over::Steps);
     let is_plain = |program: &Program| program.step.is_none() && program.shown().next().is_none();
     spec.algorithm.program().is_some_and(|program| is_plain(&program) && !counts(&program))
 }
 
-/// Whether a rule counts a worker's steps by their reach: then it does not care how many there were, and takes the
-/// learning rate for a factor on them or not at all.
+/// Returns whether an algorithm supports momentum. Its result must depend on the effective step count
+/// (`reach`) and not on the raw count. It must either ignore the learning rate or use only its product with
+/// `reach`.
 fn takes_momentum(algorithm: &dyn Algorithm) -> bool {
     let down = fresh_server(algorithm, Arc::new(vec![0.0]));
     let state = Vectors::new();
@@ -164,7 +170,7 @@ fn takes_momentum(algorithm: &dyn Algorithm) -> bool {
     let finish = |steps: u32, reach, lr| {
         let run = LocalRun::new(Arc::clone(&down[algorithms::MODEL]), vec![0.5], steps, lr);
         let mut done = algorithm.finish(LocalRun { reach, ..run }, &down, &state);
-        // As the server reads it: plain steps that lead as far differ in their learning rate alone.
+        // Normalise as the server does. Equivalent plain SGD runs then differ only in their learning rate.
         for fold in algorithm.folds().iter().filter(|fold| fold.scale == Scale::InverseSteps) {
             let read = done.upload[fold.from].iter().map(|x| x / steps as f32).collect();
             done.upload.insert(fold.into.to_owned(), Arc::new(read));
@@ -176,14 +182,14 @@ fn takes_momentum(algorithm: &dyn Algorithm) -> bool {
     by_reach == finish(3, 2.0, 0.1) && (by_reach == finish(1, 1.0, 0.2) || by_reach == finish(1, 2.0, 0.2))
 }
 
-/// Why a rule is right for plain SGD alone. It shows in what the rule does with a model of one weight.
+/// Returns why an algorithm needs plain SGD, if it does, by probing it with a one-parameter model.
 fn needs_plain_steps(algorithm: &dyn Algorithm) -> Option<&'static str> {
     let down = fresh_server(algorithm, Arc::new(vec![0.0]));
     let state = Vectors::new();
     let own = algorithm.personal(&down, &state).map(|personal| personal.plan);
     let plans = own.into_iter().chain([algorithm.plan(&down, &state)]);
     if plans.into_iter().any(|plan| plan.update != Update::Sgd) {
-        return Some("has a step of its own");
+        return Some("has its own local update rule");
     }
     let finish = |steps, lr| {
         let run = LocalRun::new(Arc::clone(&down[algorithms::MODEL]), vec![0.5], steps, lr);

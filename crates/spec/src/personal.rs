@@ -1,4 +1,4 @@
-//! `[personal]`: parts of the model that each worker keeps for itself, and the visual prompt of a model.
+//! The `[personal]` section (tensors that stay local to each worker), and validation of visual prompts.
 
 use super::{ModelSpec, RunSpec, SpecError, check::require};
 use algorithms::{
@@ -8,35 +8,40 @@ use algorithms::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Rules that cannot do with parts that are not shared, and why.
+/// Algorithms that require all tensors to be shared, each with the reason.
 const SENSELESS: [(&str, &str); 1] =
     [("fedlada", "it divides by second moments that all workers must share")];
 
-/// Tensors that stay with their worker, and how they are trained.
+/// Personalisation: which tensors stay local to each worker, and how they are trained.
 ///
-/// With `order = "joint"` in every step with the others: FedBN for normalisation layers (Li et al. 2021,
-/// arXiv:2102.07623), FedPer for the last layers (Arivazhagan et al. 2019, arXiv:1912.00818), LG-FedAvg for
-/// the first ones (Liang et al. 2020, arXiv:2001.01523). With `order = "alternate"` first they alone, then the
-/// others alone: FedRep for the last layers (Collins et al. 2021, arXiv:2102.07078), pFedPT for the `prompt`
+/// With `order = "joint"`, every step trains both the personalised and the shared tensors. This gives FedBN
+/// for normalisation layers (Li et al. 2021, arXiv:2102.07623), FedPer for the last layers (Arivazhagan et
+/// al. 2019, arXiv:1912.00818) and LG-FedAvg for the first layers (Liang et al. 2020, arXiv:2001.01523).
+///
+/// With `order = "alternate"`, each round trains the personalised tensors first and then the shared ones.
+/// This gives FedRep for the last layers (Collins et al. 2021, arXiv:2102.07078) and pFedPT for the `prompt`
 /// of a `prompted` model (Li et al. 2023, arXiv:2303.08678).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PersonalSpec {
-    /// Names of tensors; `*` stands for any characters. None: the run is the one without this section.
+    /// Names of the tensors that stay local. `*` matches any characters. An empty list disables
+    /// personalisation.
     pub tensors: Vec<String>,
-    /// Order in which the personal tensors and the others are trained.
+    /// Order in which the personalised and shared tensors are trained. Default: `joint`.
     #[serde(default)]
     pub order: Order,
-    /// Passes over the data for the personal tensors, with `alternate`; absent: as for the others.
+    /// Number of epochs for the personalised tensors. Only with `alternate`. Default: as in `[local]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epochs: Option<u32>,
-    /// Exact number of steps, with `alternate`, instead of `epochs`.
+    /// Exact number of steps for the personalised tensors. Overrides `epochs`. Only with `alternate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steps: Option<u32>,
-    /// Learning rate, with `alternate`, the same in every round; absent: that of the round.
+    /// Constant learning rate for the personalised tensors. Only with `alternate`. Default: the round's
+    /// learning rate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lr: Option<f32>,
-    /// Heavy-ball momentum, with `alternate`, from rest in every round; 0: the optimizer of `[local]`.
+    /// Heavy-ball momentum for the personalised tensors, reset in each round: at least 0 and below 1. Only
+    /// with `alternate`. Default: 0, which uses the optimiser of `[local]`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub momentum: f32,
 }
@@ -46,19 +51,19 @@ fn is_zero(number: &f32) -> bool {
     *number == 0.0
 }
 
-/// Order in which personal tensors and the others are trained.
+/// Order in which the personalised and shared tensors are trained.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Order {
-    /// All in every step.
+    /// Every step trains all tensors.
     #[default]
     Joint,
-    /// First the personal tensors alone, then the others alone.
+    /// Each round trains only the personalised tensors first, then only the shared tensors.
     Alternate,
 }
 
 impl PersonalSpec {
-    /// Plan of the first part's steps, with `alternate`, for a worker whose own tensors are these.
+    /// Returns the plan for the first phase of `alternate`, which trains only the tensors in `own`.
     pub fn first(&self, own: &Own) -> LocalPlan {
         let update = match self.momentum {
             0.0 => Update::Sgd,
@@ -67,7 +72,7 @@ impl PersonalSpec {
         LocalPlan { update, frozen: Some(own.shared().clone()), ..LocalPlan::default() }
     }
 
-    /// Length and learning rate of the first part, with `alternate`.
+    /// Returns the duration and learning rate of the first phase of `alternate`.
     pub fn effort(&self) -> Effort {
         Effort { epochs: self.epochs, steps: self.steps, lr: self.lr }
     }
@@ -77,15 +82,17 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     if let ModelSpec::Prompted { padding, base } = &spec.model {
         require((1..=64).contains(padding), "model.padding", || "expected 1 to 64".into())?;
         let nested = matches!(**base, ModelSpec::Prompted { .. });
-        require(!nested, "model.base", || "a prompted model of a prompted one".into())?;
+        require(!nested, "model.base", || {
+            "the base of a prompted model cannot itself be a prompted model".into()
+        })?;
     }
     let local = spec.privacy.is_some() && !spec.has_central_noise();
     let personal = spec.has_personal_models(algorithm);
     require(!(local && personal), "privacy.mechanism", || {
         let whose = if spec.personal.is_some() { "[personal]" } else { &spec.algorithm.kind };
         format!(
-            "what workers pay for does not cover the personal models of `{whose}`; use a mechanism of the \
-             coordinator, or leave them out"
+            "the workers' privacy accounting does not cover the personal models of `{whose}`; use a \
+             central mechanism, or remove the personalisation"
         )
     })?;
     let Some(own) = &spec.personal else { return Ok(()) };
@@ -110,7 +117,7 @@ fn check_shared_parts(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), S
     }
     require(algorithm.effort().is_none(), "personal", || {
         format!(
-            "`{kind}` has personal models of its own (`{PERSONAL}` in the client state); remove the section"
+            "`{kind}` already trains personal models (`{PERSONAL}` in the client state); remove the section"
         )
     })
 }
@@ -154,7 +161,7 @@ mod tests {
             ("[personal]\ntensors=['*']\norder='alternate'\nsteps=0\n", "personal.steps"),
             ("[personal]\ntensors=['*']\norder='alternate'\nmomentum=1.0\n", "personal.momentum"),
             ("[personal]\ntensors=['*']\n[algorithm]\nkind='fedlada'\n", "second moments"),
-            ("[personal]\ntensors=['*']\n[algorithm]\nkind='ditto'\n", "of its own"),
+            ("[personal]\ntensors=['*']\n[algorithm]\nkind='ditto'\n", "already trains personal models"),
         ] {
             let error = with(rest);
             assert!(error.contains(want), "{rest}: {error}");

@@ -1,24 +1,25 @@
-//! Whether a run predicts classes or a number, where whole numbers in the sites' tables could be either.
+//! The `data.predicts` key, which chooses classification or regression when a label column holds integers.
 //!
-//! The run file decides for all sites, in so many words or by a metric that only numbers have.
+//! The run file decides for all sites, either explicitly or by selecting the best round with a regression
+//! metric.
 
 use super::{RunSpec, SpecError, check::require, schema::Schema};
 use serde::{Deserialize, Serialize};
 
-/// Metrics of built-in models that predict a number.
+/// Regression metrics of the built-in models.
 pub(super) const OF_NUMBERS: [&str; 3] = ["mae", "rmse", "r2"];
 
-/// Meaning of whole numbers in the column to predict.
+/// How integers in the label column are interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Predicts {
-    /// Names of classes.
+    /// Classification: each integer identifies a class.
     Classes,
-    /// A quantity.
+    /// Regression: each integer is a quantity.
     Number,
 }
 
-/// Refuses a schema that says something else.
+/// Rejects a schema that contradicts `data.predicts`.
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let (Some(predicts), Some(schema)) = (spec.data.predicts, &spec.data.schema) else { return Ok(()) };
     let (said, found) = match (predicts, schema.quantity().is_some()) {

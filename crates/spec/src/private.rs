@@ -1,31 +1,34 @@
-//! Conditions on a run file with a `[privacy]` section: whatever would make the promise untrue is refused by
-//! name.
+//! Validation of runs with a `[privacy]` section. Any setting that would invalidate the guarantee is
+//! rejected.
 //!
-//! The mean of a private run is divided by `cohort.population`, which is declared rather than counted at
-//! submission: so ε, noise and model follow from the file alone, in a simulation too.
+//! The denominator of a private mean comes from `cohort.population`, which is declared and not counted at
+//! submission. The run file alone therefore determines ε, the noise scale and the model, in simulations too.
 
 use super::{ModelSpec, RunSpec, SpecError, check::require, shares};
 use algorithms::{Algorithm, fold::Scale, local::Probe};
 use privacy::{Adjacency, PrivacySpec, Sampling, spec::MechanismKind};
 use std::sync::Arc;
 
-/// Rules whose uploads lose their sense under noise, and why.
+/// Algorithms whose uploads become invalid when noise is added, each with the reason.
 const SENSELESS: [(&str, &str); 1] = [("fedlada", "it uploads second moments, which noise makes negative")];
 
 pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let population = spec.cohort.population;
     let Some(privacy) = &spec.privacy else {
         return require(population.is_none(), "cohort.population", || {
-            "only a private run (one with a `[privacy]` section) divides by it".into()
+            "only a private run (one with a `[privacy]` section) uses this key".into()
         });
     };
     require(!spec.evaluation.federated, "evaluation.federated", || {
-        "workers' scores are not paid for from the privacy budget; expected `false` in a private run".into()
+        "the privacy budget does not cover workers' evaluation metrics; expected `false` in a private \
+         run"
+        .into()
     })?;
     check_weighting(spec)?;
     if spec.has_local_noise() {
         require(population.is_none(), "cohort.population", || {
-            "where workers add the noise, a mean is divided by the updates that came; leave the key out"
+            "when workers add the noise, the mean is divided by the number of updates received; leave \
+             the key out"
                 .into()
         })?;
         return match privacy.mechanism() {
@@ -42,46 +45,49 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     check_rule(spec, algorithm)
 }
 
-/// Refuses runs that use a worker's records outside the steps of DP-SGD.
+/// Validates a DP-SGD run, which must not use a worker's records outside the accounted steps.
 fn check_steps(spec: &RunSpec, privacy: &PrivacySpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let kind = &spec.algorithm.kind;
     let drawn = matches!(privacy.sampling(), Sampling::Poisson { .. } | Sampling::Everyone);
     require(drawn, "privacy.sampling", || {
-        "workers draw the records of a step by `poisson` or take `everyone`".into()
+        "`dp_sgd` samples the records of each step; expected `poisson` or `everyone`".into()
     })?;
     require(privacy.adjacency() != Adjacency::AddRemove, "privacy.adjacency", || {
-        "a step is divided by the number of a worker's records, which is therefore taken as known: \
-         `zero_out` or `replace_one`"
+        "each step is divided by the worker's number of records, so that number is treated as public; \
+         expected `zero_out` or `replace_one`"
             .into()
     })?;
     require(spec.local.steps.is_some(), "local.steps", || {
-        "`dp_sgd` pays by the step: expected `steps`".into()
+        "`dp_sgd` charges the privacy budget per step; expected `steps`".into()
     })?;
     require(!spec.data.augment, "data.augment", || {
-        "the draws of one record would change with the records before it; expected `false` with `dp_sgd`"
+        "the random augmentation of a record would depend on the records before it; expected `false` \
+         with `dp_sgd`"
             .into()
     })?;
     require(!matches!(spec.model, ModelSpec::Flat { .. }), "model.kind", || {
         "`flat` has no gradient that `dp_sgd` could clip".into()
     })?;
-    // Demands of a rule on a worker show in a plan; one made of zeros has the shape of all.
+    // The plan shows what the algorithm needs from a worker. A plan for an all-zero state has the same
+    // structure as any other.
     let down = algorithms::fresh_server(algorithm, Arc::new(vec![0.0]));
     let plan = algorithm.plan(&down, &algorithms::Vectors::new());
     require(matches!(plan.probe, Probe::Here | Probe::Fixed(_)), "algorithm.kind", || {
         format!(
-            "`{kind}` takes two gradients of the same records in a step, of which `dp_sgd` pays for one; use a \
-             rule with one, such as `fedavg`, `fedprox`, `scaffold`, `feddyn` or `fedlesam`"
+            "`{kind}` takes two gradients of the same records in a step, but `dp_sgd` accounts for \
+             only one; use an algorithm with one, such as `fedavg`, `fedprox`, `scaffold`, `feddyn` \
+             or `fedlesam`"
         )
     })?;
     require(!plan.start_loss, "algorithm.kind", || {
-        format!("`{kind}` uploads the loss of its records, which `dp_sgd` does not pay for")
+        format!("`{kind}` uploads the loss of its records, which `dp_sgd` does not account for")
     })
 }
 
 fn check_weighting(spec: &RunSpec) -> Result<(), SpecError> {
     let by_examples = spec.algorithm.params.get("weighting").and_then(serde_json::Value::as_str);
     require(by_examples != Some("examples"), "algorithm.weighting", || {
-        "a private mean weighs all clients alike; expected `uniform`".into()
+        "a private mean weights all clients equally; expected `uniform`".into()
     })
 }
 
@@ -90,8 +96,8 @@ fn check_mechanism(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecErro
     let sampling = privacy.sampling();
     let drawn = matches!(sampling, Sampling::Poisson { .. });
     require(drawn || sampling == Sampling::Everyone, "privacy.sampling", || {
-        "the coordinator draws by `poisson` or takes `everyone`; fixed sizes are accounted for by \
-         `starling privacy`, but not drawn"
+        "expected `poisson` or `everyone`; `starling privacy` can account for fixed-size sampling, \
+         but the coordinator does not implement it"
             .into()
     })?;
     if spec.secret_rate().is_none() {
@@ -99,11 +105,11 @@ fn check_mechanism(spec: &RunSpec, privacy: &PrivacySpec) -> Result<(), SpecErro
     }
     let cohort = &spec.cohort;
     require(cohort.fraction.is_none() && cohort.size.is_none(), "cohort", || {
-        "`privacy.sampling` draws the cohort; leave `fraction` and `size` out".into()
+        "`privacy.sampling` selects the cohort; leave `fraction` and `size` out".into()
     })?;
     require(cohort.min_updates == 1, "cohort.min_updates", || {
-        "a round whose cohort is drawn in secret closes with whatever arrives, or the draw would be \
-         changed by who is there; leave the key out"
+        "a round with a secretly sampled cohort must close with any number of updates, or \
+         availability would bias the sample; leave the key out"
             .into()
     })
 }
@@ -118,18 +124,18 @@ fn check_rule(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError
     }
     if !algorithm.mirrored().is_empty() {
         return refuse(
-            "the server must know the exact mean of its clients' states, which clipping and noise would \
-             break for ever",
+            "the server must know the exact mean of its clients' states, which clipping and noise \
+             would permanently distort",
         );
     }
-    // In an upload for a model of two scalars, a vector of another length is a scalar.
+    // For a model with two parameters, any uploaded vector of another length is a scalar.
     if let Some((name, _)) = algorithm.upload(2).iter().find(|(_, length)| *length != 2) {
         return refuse(&format!(
-            "it uploads the scalar `{name}`, which noise on the scale of the norm drowns"
+            "it uploads the scalar `{name}`, which noise scaled to the clipping norm would overwhelm"
         ));
     }
     require(!(algorithm.needs_everyone() && spec.secret_rate().is_some()), "algorithm.kind", || {
-        format!("`{kind}` needs every worker in every round, and `privacy.sampling` draws some")
+        format!("`{kind}` needs every worker in every round, and `privacy.sampling` samples a subset")
     })?;
     let folds = algorithm.folds();
     let by_steps = folds.iter().any(|fold| fold.scale != Scale::One);
@@ -194,7 +200,7 @@ mod tests {
             let error = RunSpec::from_toml(&changed).unwrap_err().to_string();
             assert!(error.starts_with(want), "{to}: {error}");
         }
-        // Several rounds of one client, several records of a step: both are counted.
+        // The accounting covers both a client's repeated participation and the sampling of records in a step.
         let capped = STEPS.to_owned() + "participation={most=2,separation=2}\n";
         let spec = RunSpec::from_toml(&capped).unwrap();
         assert_eq!(RunSpec::from_json(&spec.to_json()).unwrap(), spec);

@@ -1,5 +1,5 @@
-//! Conditions on a decentralised run with a `[privacy]` section: each peer noises its own change, before
-//! anybody sees anything that is made of it.
+//! Validation of decentralised runs with a `[privacy]` section. Each peer adds noise to its own update before
+//! it sends anything derived from that update.
 
 use super::{RunSpec, SpecError, check::require};
 use privacy::spec::MechanismKind;
@@ -7,7 +7,8 @@ use privacy::spec::MechanismKind;
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let Some(privacy) = &spec.privacy else { return Ok(()) };
     require(privacy.mechanism() == MechanismKind::LocalGaussian, "privacy.mechanism", || {
-        "nobody adds up what peers send, so that each must noise its own change: expected `local_gaussian`"
+        "peers have no trusted aggregator, so each must add noise to its own update; expected \
+         `local_gaussian`"
             .into()
     })?;
     require(privacy.participation().is_none(), "privacy.participation", || {
@@ -22,7 +23,7 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
 mod tests {
     use crate::RunSpec;
 
-    /// A private run of peers with formulas.
+    /// Builds a private decentralised run with a custom algorithm.
     fn spec(rule: &str, local: &str) -> Result<RunSpec, String> {
         let programs = include_str!("../../algorithms/tests/fixtures/own_peers.json");
         let programs: toml::Table = serde_json::from_str(programs).unwrap();

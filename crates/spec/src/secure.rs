@@ -1,7 +1,8 @@
-//! `[secure]`: secure aggregation, by which the coordinator gets the sum of a round's updates and no single one.
+//! The `[secure]` section: secure aggregation, in which the coordinator learns only the sum of a round's
+//! updates.
 //!
-//! Whatever needs a single update is refused here by name. What the workers' owners demand stands in their own
-//! configuration, since a run file comes from somebody whom they need not trust.
+//! Settings that need individual updates are rejected here. Site owners set their own requirements in the
+//! worker configuration, because they need not trust the author of the run file.
 
 use super::{Mode, RunSpec, SpecError, check::require, masked_noise};
 use algorithms::{
@@ -14,23 +15,25 @@ use algorithms::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Most workers in a round: the integers of more would leave their 64 bits.
+/// Maximum number of workers in a round. A larger sum could overflow 64 bits.
 pub const MEMBERS_MAX: usize = fold::UPLOADS_MAX;
-/// Workers of which a round waits for at least so many, unless the run file has another number: with fewer, each can
-/// tell the other's update from the model.
+/// Default minimum number of workers in a round. With only two, each could infer the other's update from the
+/// model.
 pub(super) const MEMBERS: usize = 3;
 
-/// How updates are masked.
+/// Secure aggregation: how updates are encoded as integers before they are masked.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SecureSpec {
-    /// Bits of the integers that are summed up. Those of noise shares fit into 32: their sum is one modulo a smaller
-    /// power of two anyway. Other updates fit within `range` and `weight`.
+    /// Width of the masked integers: 64 or 32 bits. With 32 bits, updates must fit within `range` and
+    /// `weight`, unless the run uses noise shares, which always fit. Default: 64.
     pub bits: u8,
-    /// Largest magnitude of an element that is summed up in 32 bits without noise shares.
+    /// Maximum magnitude of an element of an update, from 0.000001 upwards. Required with `bits = 32` unless
+    /// the run uses noise shares, and not allowed otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<f64>,
-    /// Largest number of examples by which an update counts there; absent where all count alike.
+    /// Maximum number of examples by which an update is weighted. Larger workers are capped at this weight.
+    /// Only used with `range`. Omit it if all updates have equal weight.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u64>,
 }
@@ -41,15 +44,15 @@ impl Default for SecureSpec {
     }
 }
 
-/// Refuses what goes with a coordinator that sees single updates, and with no other.
+/// Rejects settings that need the coordinator to see individual updates.
 pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let Some(secure) = spec.secure else { return Ok(()) };
     check_bits(spec, secure, algorithm)?;
     let kind = &spec.algorithm.kind;
     require(algorithm.recalled().is_empty(), "algorithm.kind", || {
         format!(
-            "`{kind}` sends each worker vectors of its own, and with [secure] all must train on the same: else one \
-             worker's update could be read out of the sum"
+            "`{kind}` sends different vectors to each worker, but with [secure] all workers must \
+             train from the same state, or one worker's update could be recovered from the sum"
         )
     })?;
     check_cohort(spec)?;
@@ -59,7 +62,7 @@ pub(super) fn check(spec: &RunSpec, algorithm: &dyn Algorithm) -> Result<(), Spe
     masked_noise::check(spec)
 }
 
-/// Refuses integers of 32 bits whose sum might not fit.
+/// Validates `bits`, and rejects 32-bit settings whose sum could overflow.
 fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> Result<(), SpecError> {
     let SecureSpec { bits, range, weight } = secure;
     require(matches!(bits, 32 | 64), "secure.bits", || format!("{bits}, expected 64 or 32"))?;
@@ -79,8 +82,8 @@ fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> 
     })?;
     require(range.is_some_and(|range| (1e-6..=ELEMENT_MAX).contains(&range)), "secure.range", || {
         format!(
-            "{}, expected the largest change of a parameter that a worker uploads, from 0.000001 to {ELEMENT_MAX}: \
-             `bits = 32` makes integers as fine as it allows; try 1.0",
+            "{}, expected the largest change of a parameter that a worker uploads, from 0.000001 to \
+             {ELEMENT_MAX}; it sets the precision of `bits = 32`; try 1.0",
             range.map_or("missing".to_owned(), |range| range.to_string())
         )
     })?;
@@ -88,8 +91,8 @@ fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> 
     let is_weight = |weight: u64| (1..=NARROW_WEIGHT_MAX).contains(&weight);
     require(weight.map_or(!counts_examples, is_weight), "secure.weight", || {
         format!(
-            "{}, expected the number of training examples of the largest worker, from 1 to {NARROW_WEIGHT_MAX}: who has \
-             more counts as one with so many",
+            "{}, expected the number of training examples of the largest worker, from 1 to \
+             {NARROW_WEIGHT_MAX}; larger workers are capped at this weight",
             weight.map_or("missing".to_owned(), |weight| weight.to_string())
         )
     })
@@ -98,38 +101,39 @@ fn check_bits(spec: &RunSpec, secure: SecureSpec, algorithm: &dyn Algorithm) -> 
 fn check_cohort(spec: &RunSpec) -> Result<(), SpecError> {
     let cohort = &spec.cohort;
     require(matches!(cohort.sampler, None | Some(Sampler::Uniform {})), "cohort.sampler", || {
-        "with [secure] the coordinator knows no worker's loss or size, and nobody is drawn twice; leave the key \
-         out to draw uniformly"
+        "with [secure] the coordinator knows no worker's loss or size, and cannot sample a worker \
+         twice; leave the key out to sample uniformly"
             .into()
     })?;
     require(cohort.size.is_none_or(|size| size >= 2), "cohort.size", || {
-        "with [secure] a round has at least 2 workers: the sum of one is its update".into()
+        "with [secure] a round needs at least 2 workers, because a sum of one update reveals that update"
+            .into()
     })
 }
 
-/// Sections and keys that need a single update, or would tell one.
+/// Lists the settings that need or would reveal an individual update, as (is set, key, reason).
 fn exposing(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
     let means = matches!(spec.combiner, None | Some(Combiner::Mean {} | Combiner::WeightedMean {}));
     let evaluation = &spec.evaluation;
     [
         (!means, "combiner", "it must see single updates, and [secure] hides them"),
-        (spec.asynchronous.is_some(), "async", "a buffer of few updates is no crowd to hide in"),
+        (spec.asynchronous.is_some(), "async", "a buffer holds too few updates to hide an individual one"),
         (
             evaluation.federated || evaluation.details,
             "evaluation.federated",
-            "workers would tell their scores one by one, and [secure] hides what a single worker has learned",
+            "federated evaluation reveals each worker's metrics, which [secure] is meant to hide",
         ),
         (
             spec.compression
                 .is_some_and(|compression| !matches!(compression.compressor, Compressor::RandomK { .. })),
             "compression",
-            "of compressed updates only those of `random-k` can be added up while they are masked, and \
-             `secure.bits` = 32 halves any",
+            "only `random-k` compression works with masked updates (`secure.bits` = 32 also halves \
+             the upload size)",
         ),
         (
             spec.compression.is_some() && spec.personal.is_some(),
             "compression",
-            "masks lie on whole models, of which [personal] keeps a part back",
+            "masks cover the whole model, but [personal] keeps part of it local",
         ),
         (
             spec.vetting.max_norm.is_some(),
@@ -140,12 +144,12 @@ fn exposing(spec: &RunSpec) -> [(bool, &'static str, &'static str); 7] {
         (
             spec.history.is_some(),
             "history",
-            "a run that is trained again without a worker shows that worker's updates, which [secure] hides",
+            "retraining without a worker reveals that worker's updates, which [secure] hides",
         ),
     ]
 }
 
-/// Refuses a section that would promise peers something.
+/// Rejects `[secure]` in a decentralised run, where it would give no protection.
 pub(super) fn check_peers(spec: &RunSpec) -> Result<(), SpecError> {
     require(spec.secure.is_none() || spec.mode == Mode::Federated, "secure", || {
         "peers see each other's models; the section belongs to federated runs".into()
@@ -234,13 +238,10 @@ mod tests {
             ("[secure]\n[combiner]\nkind='norm-bounded'\nbound=1.0", "combiner: "),
             ("[secure]\n[async]\nkind='fedbuff'", "async: "),
             ("[secure]\n[evaluation]\nfederated=true", "evaluation.federated: "),
-            (
-                "[secure]\n[compression]\nkind='f16'",
-                "compression: of compressed updates only those of `random-k`",
-            ),
+            ("[secure]\n[compression]\nkind='f16'", "compression: only `random-k`"),
             (
                 "[secure]\n[compression]\nkind='random-k'\nratio=0.1\n[personal]\ntensors=['*']",
-                "compression: masks lie on whole",
+                "compression: masks cover the whole",
             ),
             ("[secure]\n[vetting]\nmax_norm=1.0", "vetting.max_norm: "),
             ("[secure]\n[history]\nevery=1", "history: "),

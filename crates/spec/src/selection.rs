@@ -1,5 +1,5 @@
-//! The section `[evaluation]`, and above all `best` and `stop`: which round has the best model, and when a run stops
-//! before its last one.
+//! Validation of the `[evaluation]` section, mainly best-model selection (`best`) and early stopping
+//! (`stop`).
 
 use super::{
     EvaluationSpec, Mode, ModelSpec, RunSpec, SpecError, check::require, nearest, predicts::OF_NUMBERS,
@@ -14,7 +14,7 @@ use std::fmt;
 const BEST: &str = "evaluation.best";
 const STOP: &str = "evaluation.stop";
 
-/// Reads `best`: the name of a metric, or a table with its direction, too.
+/// Deserialises `best` from either a metric name or a table with `metric` and `goal`.
 pub(super) fn criterion<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Criterion>, D::Error> {
     struct Either;
 
@@ -43,10 +43,10 @@ pub(super) fn criterion<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Cri
 pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     let EvaluationSpec { federated, details, matched, .. } = spec.evaluation;
     require(!details || federated, "evaluation.details", || {
-        "details are what workers tell of their own data; set `federated = true`, too".into()
+        "details are reported by federated evaluation; set `federated = true`, too".into()
     })?;
     require(!matched || federated, "evaluation.matched", || {
-        "it says on what workers evaluate; set `federated = true`, too".into()
+        "this key applies only to federated evaluation; set `federated = true`, too".into()
     })?;
     check_best(spec)
 }
@@ -55,8 +55,7 @@ pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
     let EvaluationSpec { best, stop, every, central, federated, .. } = &spec.evaluation;
     if let Some(Patience { after, by }) = stop {
         require(best.is_some(), STOP, || {
-            "it waits for an improvement of `best`; give that, too, e.g. `best = { metric = \"loss\" }`"
-                .into()
+            "early stopping needs a metric; also set `best`, e.g. `best = { metric = \"loss\" }`".into()
         })?;
         require((1..=1_000_000).contains(after), STOP, || {
             format!("`after` is {after}, expected 1 to 1,000,000 evaluated rounds")
@@ -65,8 +64,7 @@ pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
     }
     let Some(best) = best else { return Ok(()) };
     require(spec.mode == Mode::Federated, BEST, || {
-        "a coordinator keeps the best model of its rounds, and peers have none; the key belongs to federated runs"
-            .into()
+        "best-model selection needs a coordinator; the key belongs to federated runs".into()
     })?;
     let metric = best.metric.as_str();
     require(is_metric_name(metric), BEST, || {
@@ -75,8 +73,8 @@ pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
     if metric == TRAIN_LOSS {
         let told = spec.privacy.as_ref().is_none_or(|privacy| privacy.metrics().is_some());
         return require(told, BEST, || {
-            "`train_loss` is not paid for from the privacy budget; give `metrics` under `[privacy]`, or a metric of \
-             the coordinator's own held-out set"
+            "the privacy budget does not cover `train_loss`; set `metrics` under `[privacy]`, or use \
+             a metric of the coordinator's held-out set"
                 .into()
         });
     }
@@ -85,19 +83,20 @@ pub(super) fn check_best(spec: &RunSpec) -> Result<(), SpecError> {
     require(*central || *federated, BEST, || {
         if spec.privacy.is_some() {
             format!(
-                "workers' scores are not paid for from the privacy budget; `{metric}` takes the coordinator's own \
-                 held-out set: `central = true`"
+                "the privacy budget does not cover workers' evaluation metrics; measure `{metric}` on \
+                 the coordinator's held-out set with `central = true`"
             )
         } else {
-            format!("nobody measures `{metric}`; set `central` or `federated` to `true`")
+            format!("no evaluation measures `{metric}`; set `central` or `federated` to `true`")
         }
     })
 }
 
-/// Whether the run's model can measure that.
+/// Checks that the run's model reports `metric`.
 fn check_measured(spec: &RunSpec, metric: &str) -> Result<(), SpecError> {
     let known = [LOSS, ACCURACY, TRAIN_LOSS];
-    // Metrics of a model that predicts a number, which may follow from the workers' data only.
+    // Without a schema, only the workers' data shows whether this is a regression, so allow regression
+    // metrics.
     let may_be_number = spec.data.schema.as_ref().is_none_or(|schema| schema.quantity().is_some());
     match &spec.model {
         ModelSpec::External(_) => Ok(()),
@@ -109,7 +108,7 @@ fn check_measured(spec: &RunSpec, metric: &str) -> Result<(), SpecError> {
             let meant = nearest::nearest(metric, known)
                 .map_or_else(String::new, |near| format!("did you mean `{near}`? "));
             format!(
-                "a built-in model does not measure `{metric}`; {meant}It measures `loss` and `accuracy`, and of a number `mae`, `rmse` and `r2`"
+                "a built-in model does not measure `{metric}`; {meant}It measures `loss` and `accuracy`, and for regression `mae`, `rmse` and `r2`"
             )
         }),
     }
@@ -150,7 +149,7 @@ mod tests {
         let flat = RUN.replace("{kind='linear'}", "{kind='flat',parameters=3}");
         let private = format!("{RUN}{PRIVATE}");
         for (run, keys, want) in [
-            (RUN, "stop={after=3}", "evaluation.stop: it waits for an improvement of `best`"),
+            (RUN, "stop={after=3}", "evaluation.stop: early stopping needs a metric"),
             (RUN, "best={metric='loss'}\nstop={after=0}", "`after` is 0"),
             (RUN, "best={metric='loss'}\nstop={after=1,by=-0.1}", "`by` is -0.1"),
             (RUN, "best={metric='loss'}\nstop={after=1,by=nan}", "`by` is NaN"),
@@ -159,13 +158,17 @@ mod tests {
             (RUN, "best={metric=''}", "1 to 64 letters"),
             (RUN, "best={metric='acuracy'}", "did you mean `accuracy`"),
             (RUN, "best={metric='f1'}", "a built-in model does not measure `f1`"),
-            (RUN, "best='f1'", "It measures `loss` and `accuracy`, and of a number `mae`, `rmse` and `r2`"),
+            (
+                RUN,
+                "best='f1'",
+                "It measures `loss` and `accuracy`, and for regression `mae`, `rmse` and `r2`",
+            ),
             (RUN, "best=3", "expected the name of a metric, e.g. \"loss\""),
             (RUN, "best={metric='loss'}\nevery=0", "no round is evaluated"),
-            (RUN, "best={metric='loss'}\ncentral=false", "nobody measures `loss`"),
+            (RUN, "best={metric='loss'}\ncentral=false", "no evaluation measures `loss`"),
             (&own, "best={metric='f 1'}", "1 to 64 letters"),
             (&flat, "best={metric='loss'}", "`flat`"),
-            (&private, "best={metric='loss'}\ncentral=false", "not paid for from the privacy budget"),
+            (&private, "best={metric='loss'}\ncentral=false", "the privacy budget does not cover"),
             (&private, "best={metric='train_loss'}", "`metrics` under `[privacy]`"),
             (&private, "best={metric='loss'}\nfederated=true", "evaluation.federated"),
         ] {
@@ -179,6 +182,6 @@ mod tests {
         let peers =
             "mode='decentralised'\ntopology={kind='ring',nodes=4}\n[evaluation]\nbest={metric='loss'}\n";
         let error = RunSpec::from_toml(&format!("{RUN}{peers}")).unwrap_err().to_string();
-        assert!(error.starts_with("evaluation.best: a coordinator keeps"), "{error}");
+        assert!(error.starts_with("evaluation.best: best-model selection"), "{error}");
     }
 }

@@ -1,5 +1,6 @@
-//! Keys by which a simulation is the one of a paper: a division that stays while seeds change, feature noise, clients that
-//! never take part, and the accuracy after fine-tuning. A coordinator refuses those that it cannot keep.
+//! Validation of keys that reproduce the experimental setups of papers: a fixed partition seed, feature
+//! noise, held-out clients and accuracy after fine-tuning. A coordinator rejects the keys that only a
+//! simulation supports.
 
 use super::{ModelSpec, RunSpec, SpecError, check::require};
 
@@ -14,23 +15,23 @@ pub(super) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     require((0.0..=1e3).contains(&noise), NOISE, || format!("{noise}, expected 0 to 1000"))?;
     require(tuned <= 1_000, TUNED, || format!("{tuned} epochs, expected at most 1000"))?;
     require((0.0..1.0).contains(&held_out), HELD_OUT, || {
-        format!("{held_out}, expected a share of at least 0 and below 1")
+        format!("{held_out}, expected a fraction of at least 0 and below 1")
     })?;
     let built_in = !matches!(spec.model, ModelSpec::External(_) | ModelSpec::Flat { .. });
     for (key, is_set) in [(NOISE, noise > 0.0), (TUNED, tuned > 0), (HELD_OUT, held_out > 0.0)] {
         require(!is_set || built_in, key, || {
-            "expected a built-in model, whose data this program reads; leave the key out".into()
+            "expected a built-in model, whose data Starling loads itself; leave the key out".into()
         })?;
         require(!is_set || spec.mode == super::Mode::Federated, key, || {
             "peers have no model in common; the key belongs to federated runs".into()
         })?;
     }
     require(held_out == 0.0 || spec.privacy.is_none(), HELD_OUT, || {
-        "a private run counts all clients that there are; leave the key out".into()
+        "a private run's population includes all clients; leave the key out".into()
     })
 }
 
-/// Refuses what only a simulation can do.
+/// Rejects the keys that only a simulation supports.
 pub(super) fn refuse(spec: &RunSpec) -> Result<(), SpecError> {
     let evaluation = &spec.evaluation;
     for (key, is_set) in [
@@ -39,7 +40,9 @@ pub(super) fn refuse(spec: &RunSpec) -> Result<(), SpecError> {
         (HELD_OUT, evaluation.held_out_clients > 0.0),
     ] {
         require(!is_set, key, || {
-            "it is for simulations: `starling simulate FILE`; leave the key out to train for real".into()
+            "this key is for simulations: use `starling simulate FILE`, or leave the key out to train \
+             on real workers"
+                .into()
         })?;
     }
     Ok(())

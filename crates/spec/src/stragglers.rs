@@ -1,4 +1,4 @@
-//! `[stragglers]`: clients that are slow, in a simulation, whose clock is virtual.
+//! The `[stragglers]` section: slow clients in a simulation, timed on a virtual clock.
 
 use super::{RunSpec, SpecError, check::require};
 use serde::{Deserialize, Serialize};
@@ -7,13 +7,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StragglerSpec {
-    /// Share of the clients that are slow, 0 to 1; rounded to whole clients.
+    /// Fraction of clients that are slow, from 0 to 1. It is rounded to a whole number of clients.
+    /// Default: 0.
     #[serde(default)]
     pub fraction: f64,
-    /// How many times as long a local step takes there; at least 1.
+    /// Factor by which a local step takes longer on a slow client, from 1 to 1,000,000. Default: 1.
     #[serde(default = "one")]
     pub slowdown: f64,
-    /// On each client a step takes `exp(σ z)` times as long, z standard normal; 0: alike.
+    /// Log-normal spread σ of client speeds, from 0 to 3. Each client's step time is multiplied by `exp(σ
+    /// z)`, where z is standard normal. Default: 0.
     #[serde(default)]
     pub sigma: f64,
 }

@@ -1,4 +1,4 @@
-//! `[topology]` and the decentralised reading of `[algorithm]`: how peers mix.
+//! The `[topology]` section, and the interpretation of `[algorithm]` in a decentralised run.
 
 use super::{
     Mode, RunSpec, SpecError,
@@ -18,65 +18,67 @@ use gossip::{
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Algorithm that exchanges models and takes their mean, and nothing else.
+/// The algorithm that only exchanges and averages models (D-PSGD).
 const MIXES_PLAINLY: &str = "dpsgd";
 
-/// Over which graph peers mix, and when they go on.
+/// The graph over which peers exchange models, and how they synchronise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TopologySpec {
-    /// Name of a topology in `gossip/src/topologies/`.
+    /// Name of the communication graph, such as `ring`.
     pub kind: String,
-    /// The run begins when so many peers have met; later ones join it.
+    /// Number of peers needed to start the run, from 1 to 1,024. More peers can join later.
     pub nodes: usize,
-    /// Condition on which a peer goes on to its next round. The algorithm may have its own.
+    /// When a peer may start its next round. Some algorithms override this. Default: `synchronous`.
     #[serde(default)]
     pub barrier: BarrierSpec,
-    /// How many rounds a peer may run ahead with `bounded`.
+    /// Number of rounds that a peer may run ahead with the `bounded` barrier. Default: 1.
     #[serde(default = "one")]
     pub lag: u64,
-    /// The starvation guard: a peer keeps at least this mass, or its own weight where that is less; 0: off.
+    /// Minimum push-sum weight that a peer keeps when it sends, which prevents starvation. A peer that has
+    /// less keeps all of its weight. At least 0 and below 1, where 0 disables the limit. Default: 0.3.
     #[serde(default = "default_w_min")]
     pub w_min: f64,
-    /// A round goes on without those who are missing after so many seconds; absent: it waits until they are
-    /// evicted.
+    /// Seconds after which a round continues without missing peers, at most 86,400. By default, the round
+    /// waits until they are evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline_s: Option<f64>,
-    /// Milliseconds until a message without an answer is repeated.
+    /// Milliseconds before an unacknowledged message is resent, from 10 to 600,000. Default: 2000.
     #[serde(default = "default_retry_ms")]
     pub retry_ms: u64,
-    /// A peer that cannot be reached for so many seconds is evicted; until then nobody waits for it.
+    /// Seconds after which an unreachable peer is evicted, at most 86,400. Other peers do not wait for it in
+    /// the meantime. Default: 10.
     #[serde(default = "default_evict_after_s")]
     pub evict_after_s: f64,
-    /// Unit that counts alike in the objective of the peers.
+    /// Whether the training objective weights peers or examples equally. Default: `peers`.
     #[serde(default, skip_serializing_if = "Weighting::is_default")]
     pub weighting: Weighting,
-    /// The topology's own keys.
+    /// Parameters of the chosen topology.
     #[serde(flatten)]
     pub params: gossip::Params,
 }
 
-/// Condition on which a peer goes on to its next round.
+/// When a peer may start its next round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BarrierSpec {
-    /// Everything of its round has arrived and was taken.
+    /// The peer waits until all messages of its current round have been received and accepted.
     #[default]
     Synchronous,
-    /// Everything up to `lag` rounds back has arrived.
+    /// The peer waits for all messages that are at least `lag` rounds old.
     Bounded,
-    /// No condition.
+    /// The peer never waits.
     Asynchronous,
 }
 
-/// Unit that counts alike in the objective of the peers.
+/// Whether the training objective weights peers or examples equally.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Weighting {
-    /// Peers: the mean of their losses.
+    /// Minimises the mean of the peers' losses.
     #[default]
     Peers,
-    /// Examples: the mean of the loss over all of them. A peer's changes are multiplied by its part of all
-    /// examples and the number of peers, so peers tell each other on how many they train.
+    /// Minimises the mean loss over all examples. Each peer's update is multiplied by its fraction of all
+    /// examples and by the number of peers. Peers therefore reveal their example counts to each other.
     Examples,
 }
 
@@ -100,46 +102,47 @@ fn default_evict_after_s() -> f64 {
     10.0
 }
 
-/// A decentralised run, ready for peers.
+/// The validated gossip configuration of a decentralised run.
 #[derive(Debug, Clone)]
 pub struct Mixing {
-    /// Configuration of the mixing machine.
+    /// Configuration of the gossip state machine.
     pub config: Config,
-    /// Local rule of a peer.
+    /// Hyperparameters of a peer's local training.
     pub local: Local,
-    /// Formulas that somebody has written for the run, in the place of a local rule.
+    /// Formulas of a custom algorithm, which replace the built-in local training.
     pub own: Option<Arc<PeerProgram>>,
-    /// How differences are compressed, where they are what travels.
+    /// The compressor, for algorithms that send compressed model differences.
     pub compressor: Option<Compressor>,
-    /// Mixing steps in a training round.
+    /// Number of gossip steps per training round.
     pub repeats: u64,
-    /// Peers that begin the run.
+    /// Number of peers at the start of the run.
     pub nodes: usize,
-    /// Seconds that a peer may be unreachable.
+    /// Seconds after which an unreachable peer is evicted.
     pub evict_after_s: f64,
 }
 
 impl Mixing {
-    /// The schedule over the peers that begin.
+    /// Returns the mixing schedule for the initial peers.
     ///
     /// # Panics
-    /// Never: it was made once when the run file was checked.
+    /// Does not panic, because the same schedule was built when the run file was validated.
     pub fn schedule(&self) -> Schedule {
         let topology = Arc::clone(&self.config.topology);
         Schedule::new(topology, self.nodes, self.config.seed).expect("checked with the run file")
     }
 
-    /// Vectors that are mixed beside the model; `None`: a method of the mixing machine does all.
+    /// Returns how many vectors a custom algorithm mixes in addition to the model, or `None` for a built-in
+    /// algorithm.
     pub fn beside(&self) -> Option<usize> {
         self.own.as_ref().map(|program| program.beside())
     }
 
-    /// Scalars to each neighbour before they are compressed, for a model of d.
+    /// Returns the number of values sent to each neighbour before compression, for a model of `d` parameters.
     pub fn scalars(&self, d: usize) -> usize {
         self.beside().map_or_else(|| self.config.method.scalars(d), |beside| (1 + beside) * d)
     }
 
-    /// The topology report of the run.
+    /// Returns the topology report of the run.
     pub fn report(&self, rounds: u64) -> report::Report {
         let mut message = message(self.config.method, self.compressor);
         message.per_parameter *= (1 + self.beside().unwrap_or_default()) as f64;
@@ -153,7 +156,7 @@ impl Mixing {
     }
 }
 
-/// How the peers of a decentralised run mix, or what is wrong with its run file.
+/// Builds and validates the gossip configuration of a decentralised run.
 pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
     let wrong = |key: &str, detail: String| Err(SpecError::new(key, detail));
     let Some(section) = spec.topology.as_ref().filter(|_| spec.mode == Mode::Decentralised) else {
@@ -218,7 +221,7 @@ pub(super) fn mixing(spec: &RunSpec) -> Result<Mixing, SpecError> {
     })
 }
 
-/// The algorithm. Formulas of somebody else take the place of D-PSGD's local step, which mixes as they do.
+/// Resolves the decentralised algorithm. A custom algorithm uses D-PSGD's mixing and replaces its local step.
 fn decentralised_algorithm(spec: &RunSpec) -> Result<(Chosen, Option<Arc<PeerProgram>>), SpecError> {
     let kind = &spec.algorithm.kind;
     if spec.algorithm.is_own() {
@@ -236,7 +239,7 @@ fn decentralised_algorithm(spec: &RunSpec) -> Result<(Chosen, Option<Arc<PeerPro
     })?;
     if spec.algorithm.params.get("form").is_some_and(|form| form == "awc") {
         let text = format!(
-            "peers cannot run `{kind}` in the form `awc`: it mixes while it trains, peers mix what was trained"
+            "peers cannot run `{kind}` in the form `awc`: that form mixes during training, but peers mix after training"
         );
         return Err(SpecError::new("algorithm.form", text));
     }
@@ -244,7 +247,7 @@ fn decentralised_algorithm(spec: &RunSpec) -> Result<(Chosen, Option<Arc<PeerPro
 }
 
 impl TopologySpec {
-    /// A topology over so many peers, with the defaults of every other key.
+    /// Creates a topology of `nodes` peers, with default values for all other keys.
     pub fn new(kind: &str, nodes: usize) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -277,7 +280,8 @@ impl TopologySpec {
 const KEYS: [&str; 9] =
     ["kind", "nodes", "barrier", "lag", "w_min", "deadline_s", "retry_ms", "evict_after_s", "weighting"];
 
-/// The key nearest to one that a topology does not know: of its own, which the message lists, or of all.
+/// Suggests a replacement for an unknown key, from the topology's keys listed in `message` and the common
+/// keys.
 fn nearest_key(message: &str) -> Option<&str> {
     let mut quoted = message.split_once("unknown field ")?.1.split('`').skip(1).step_by(2);
     let given = quoted.next()?;
@@ -313,7 +317,7 @@ mod tests {
         let mixing = spec.mixing().unwrap();
         assert_eq!((mixing.config.barrier, mixing.local.rho), (Barrier::Bounded { rounds: 1 }, 0.05));
         assert!(mixing.report(spec.rounds).accepted() && !mixing.config.weighted);
-        // A run file that says nothing of it stays the run that it was.
+        // The default is not serialised, so existing run files keep the same JSON.
         assert!(!spec.to_json().contains("weighting"));
         let weighted = format!("{GOOD}\nweighting = \"examples\"");
         assert!(RunSpec::from_toml(&weighted).unwrap().mixing().unwrap().config.weighted);
@@ -339,7 +343,7 @@ mod tests {
         }
         for (algorithm, graph, rest, want) in [
             ("choco-sgd", "one-peer-hypercube", "", "changes from round to round"),
-            ("choco-sgd", "ring", "barrier='asynchronous'", "rounds in step"),
+            ("choco-sgd", "ring", "barrier='asynchronous'", "needs synchronous rounds"),
             ("choco-sgd", "directed-ring", "", "not symmetric"),
             ("choco-sgd'\ncompressor={kind='top-q',ratio=0.1}#", "ring", "", "did you mean `top-k`"),
             ("choco-sgd'\ncompressor={kind='top-k',ratio=2.0}#", "ring", "", "algorithm.compressor"),
@@ -349,7 +353,7 @@ mod tests {
             ("gradient-tracking", "ring", "weighting='examples'", "expected \"peers\""),
             ("dpsgd", "ring", "weighting='exampels'", "examples"),
             ("dpsgd", "ring", "weigthing='examples'", "weighting"),
-            ("dpsgd'\nform='awc'#", "ring", "", "mixes while it trains"),
+            ("dpsgd'\nform='awc'#", "ring", "", "mixes during training"),
         ] {
             let text = format!(
                 "name='a'\nmode='decentralised'\nrounds=5\n[model]\nkind='linear'\n[data]\nname='d'\n\

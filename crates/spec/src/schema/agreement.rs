@@ -1,48 +1,49 @@
-//! Descriptions that sites give of their tables, and the one schema that follows from them.
+//! Schema negotiation for tables: each site describes its table, and the descriptions are merged into one
+//! schema.
 //!
-//! Sites tell names, kinds and exact sums, never a cell. The sums are integers, so the schema has the same bytes
-//! however the rows are divided among sites.
+//! Sites report column names, types and exact sums, never individual cells. The sums are integers, so the
+//! schema is byte-identical however the rows are partitioned among sites.
 
 use super::{Column, ColumnKind, Disagreement, Disagreements, Moments, Schema, TableSchema, fold, fold_name};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Least number of rows of which a sum is told: a sum over one row is a cell.
+/// Minimum number of rows behind a reported sum. A sum over one row would reveal a cell.
 pub const LEAST: u64 = 5;
 
-/// How far apart two sites' values may be before somebody is asked whether their units differ.
+/// Ratio between two sites' statistics above which a warning suggests that their units differ.
 const SUSPICIOUS: f64 = 10.0;
 
-/// Description of a column by a site.
+/// A site's summary of one column.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum ColumnFacts {
-    /// A quantity.
+    /// A numeric column.
     Number {
-        /// Unit of measurement, where the file says so.
+        /// Unit of measurement, if the file specifies one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unit: Option<String>,
-        /// Exact sums; empty if the site withholds them.
+        /// Exact sums of the values. Empty if the site withholds them.
         moments: Moments,
     },
-    /// Yes and no, in the site's words.
+    /// A boolean column.
     YesNo {
-        /// The words.
+        /// The site's spellings of yes and no.
         values: Vec<String>,
-        /// Sums of what another site may have written as 1 and 0.
+        /// Sums of the values as 1 and 0, for merging with a site that stores the column as numbers.
         moments: Moments,
     },
-    /// Words that repeat.
+    /// A categorical column.
     Category {
-        /// Words with at least [`LEAST`] rows. Older workers report all classes of a label.
+        /// Values that occur in at least [`LEAST`] rows. Older workers report all classes of a label.
         values: Vec<String>,
     },
-    /// Gaps only, which agrees with everything.
+    /// A column with only missing values. It is compatible with every type.
     Empty {},
 }
 
 impl ColumnFacts {
-    /// Words that are told.
+    /// Returns the reported boolean or categorical values.
     pub(super) fn values(&self) -> &[String] {
         match self {
             Self::YesNo { values, .. } | Self::Category { values } => values,
@@ -50,7 +51,8 @@ impl ColumnFacts {
         }
     }
 
-    /// Takes over the sums of the same column if so few values have come or gone that a difference would tell of them.
+    /// Reuses the previously reported sums if the row count has changed so little that the difference would
+    /// reveal individual values.
     pub(super) fn repeat(&mut self, before: &Self) {
         let (now, old) = match (self, before) {
             (Self::Number { unit, moments }, Self::Number { unit: old_unit, moments: old })
@@ -67,32 +69,32 @@ impl ColumnFacts {
     }
 }
 
-/// A column and its description.
+/// A column's name and summary, as reported by a site.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ToldColumn {
-    /// Name, as the site spells it.
+    /// Column name, as the site spells it.
     pub name: String,
-    /// Kind and sums.
+    /// The column's type and statistics.
     #[serde(flatten)]
     pub told: ColumnFacts,
 }
 
-/// Description of a site's table.
+/// A site's description of its table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Description {
     /// Name of the site.
     pub site: String,
-    /// Column that the site would predict.
+    /// The site's label column.
     pub label: ToldColumn,
-    /// Columns that the site would learn from.
+    /// The site's feature columns.
     pub columns: Vec<ToldColumn>,
-    /// Whether programs may feed the model in the order of its columns.
+    /// Whether user code may feed the model its inputs in this column order.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ordered: bool,
 }
 
 impl Description {
-    /// Whether the table has numbers, but too few rows for sums of them.
+    /// Returns whether the table has numeric columns but too few rows to report their sums.
     pub(super) fn is_small(&self) -> bool {
         let counts = self.columns.iter().filter_map(|column| match &column.told {
             ColumnFacts::Number { moments, .. } => Some(moments.count),
@@ -102,25 +104,25 @@ impl Description {
     }
 }
 
-/// A schema, and what its owner should know of how it came about.
+/// The result of schema negotiation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Agreed {
-    /// Schema for all sites.
+    /// The schema that all sites use.
     pub schema: Schema,
-    /// Sentences for the owner.
+    /// Warnings for the user, such as columns that were left out.
     pub notes: Vec<String>,
 }
 
-/// One column at one site.
+/// A column together with the site that reported it.
 struct At<'a> {
     site: &'a str,
     column: &'a ToldColumn,
 }
 
-/// The schema that fits all sites; it does not depend on their order.
+/// Merges the sites' table descriptions into one schema. The result does not depend on their order.
 ///
 /// # Errors
-/// Every reason why there is none.
+/// Returns every conflict that prevents a common schema.
 pub fn agree(mut all: Vec<Description>) -> Result<Agreed, Disagreements> {
     all.sort_by(|a, b| a.site.cmp(&b.site));
     let Some(first) = all.first() else { return Err(Disagreement::Nobody("a table").into()) };
@@ -136,7 +138,7 @@ pub fn agree(mut all: Vec<Description>) -> Result<Agreed, Disagreements> {
         });
     }
     let labels: Vec<At<'_>> = all.iter().map(|site| At { site: &site.site, column: &site.label }).collect();
-    // Columns of different names are not compared: that they differ is said already.
+    // If the label names differ, that conflict is already recorded, so do not compare their contents.
     let labels = if faults.is_empty() { labels } else { labels.into_iter().take(1).collect() };
     let label = join(&labels, &mut notes)
         .and_then(|told| kind(told).ok_or_else(|| Disagreement::NoValue(label.clone())));
@@ -208,7 +210,8 @@ pub fn agree(mut all: Vec<Description>) -> Result<Agreed, Disagreements> {
     }
 }
 
-/// Classes that one site alone has, where several have others: it may spell them in its own way.
+/// Returns a warning for each class that only one of three or more sites has, because it may be a
+/// misspelling.
 fn lonely_classes(label: &ColumnKind, sites: &[At<'_>]) -> Vec<String> {
     let ColumnKind::Category { values } = label else { return Vec::new() };
     let note = |value: &String| {
@@ -223,7 +226,7 @@ fn lonely_classes(label: &ColumnKind, sites: &[At<'_>]) -> Vec<String> {
     values.iter().filter_map(note).collect()
 }
 
-/// One column of all sites, in the order of their names.
+/// Merges all sites' summaries of one column. `told` is sorted by site name.
 fn join(told: &[At<'_>], notes: &mut Vec<String>) -> Result<ColumnFacts, Disagreement> {
     let first = &told[0];
     let mut joined = first.column.told.clone();
@@ -265,7 +268,7 @@ fn join(told: &[At<'_>], notes: &mut Vec<String>) -> Result<ColumnFacts, Disagre
     Ok(joined)
 }
 
-/// The means of two sites if they hardly measure the same thing in the same unit.
+/// Returns the two sites' means if their statistics differ enough to suggest different quantities or units.
 fn suspicious(here: &Moments, there: &Moments) -> Option<(f64, f64)> {
     let (a, one) = here.mean_and_deviation()?;
     let (b, other) = there.mean_and_deviation()?;
@@ -275,7 +278,7 @@ fn suspicious(here: &Moments, there: &Moments) -> Option<(f64, f64)> {
     (small > 0.0 && far).then_some((a, b))
 }
 
-/// Merges the descriptions of two sites; if they do not fit, says how each would be described.
+/// Merges two column summaries. If they are incompatible, returns a description of each one's type.
 fn merge(one: ColumnFacts, other: ColumnFacts) -> Result<ColumnFacts, (&'static str, &'static str)> {
     use ColumnFacts::{Category, Empty, Number, YesNo};
     let sum = |mut a: Moments, b: &Moments| {
@@ -329,7 +332,7 @@ fn union(mut values: Vec<String>, others: Vec<String>) -> Vec<String> {
     values
 }
 
-/// Whether there are values, and all of them are numbers that stand for something.
+/// Returns whether `values` is non-empty and contains only numeric codes.
 fn are_codes(values: &[String]) -> bool {
     !values.is_empty() && values.iter().all(|value| value.parse::<f64>().is_ok())
 }
@@ -342,7 +345,7 @@ fn is_binary(values: &[String]) -> bool {
     values.iter().all(|value| value == "0" || value == "1")
 }
 
-/// Whether all sites together have one value, or none.
+/// Returns whether the merged column is constant or empty.
 fn says_nothing(told: &ColumnFacts) -> bool {
     match told {
         ColumnFacts::Empty {} => true,

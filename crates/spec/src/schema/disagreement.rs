@@ -1,69 +1,69 @@
-//! Reasons why the data of several sites fit no schema, each with what its owner can do.
+//! Conflicts that prevent sites from sharing a schema. Each message suggests a fix where there is one.
 
-/// One reason why the data of several sites fit no schema.
+/// A conflict that prevents sites from sharing a schema.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Disagreement {
     /// No site has described its data.
-    #[error("nobody told of {0}")]
+    #[error("no site described {0}")]
     Nobody(&'static str),
-    /// Sites with data of several kinds.
+    /// The sites have different kinds of data, such as tables and images.
     #[error("some sites have {0}")]
     Kinds(String),
-    /// Two sites would predict different columns.
+    /// Two sites use different label columns.
     #[error("{first} predicts {here}, {other} predicts {there}: set `label` under `[data.NAME]` of a worker")]
     Label {
-        /// One site.
+        /// Name of the first site.
         first: String,
-        /// Column that it predicts.
+        /// Label column of the first site.
         here: String,
-        /// Another site.
+        /// Name of the second site.
         other: String,
-        /// Column that the other one predicts.
+        /// Label column of the second site.
         there: String,
     },
-    /// The column to predict is empty everywhere, or all its classes are too rare to be reported.
+    /// The label column is empty at every site, or all its classes are too rare to be reported.
     #[error(
         "column {0} has no value in at least 5 rows of any site: list its classes in `[data.schema]` of the run file, or \
          set another `label`"
     )]
     NoValue(String),
-    /// A column means different things at two sites.
+    /// A column has different types or units at two sites.
     #[error("column {column} is {here}, {there}")]
     Column {
-        /// The column.
+        /// Name of the column.
         column: String,
-        /// Content of the column at one site.
+        /// Description of the column at the first site.
         here: String,
-        /// Content of the column at another site.
+        /// Description of the column at the second site.
         there: String,
     },
-    /// The sites' tables have no column in common; each site with its columns.
+    /// The sites' tables have no usable column in common. The text lists each site's columns.
     #[error(
         "no column is left to learn from: {0}. Give the columns the same names, or list them in `[data.schema]`"
     )]
     NoColumn(String),
-    /// Images of two sizes, or with two numbers of bits.
+    /// Two sites' images differ in size or bit depth.
     #[error("images {here}, {there}: give all of them the same `{key}`")]
     Images {
-        /// Their form at one site.
+        /// Image format at the first site.
         here: String,
-        /// Their form at another.
+        /// Image format at the second site.
         there: String,
-        /// Key that makes them alike.
+        /// The configuration key that must have the same value at both sites.
         key: &'static str,
     },
-    /// Sums over pixels that no images have.
-    #[error("no images have the sums that sites tell of theirs")]
+    /// The reported pixel sums are mathematically impossible.
+    #[error("the pixel sums that the sites reported are inconsistent")]
     Sums,
 }
 
-/// Every reason why the data of several sites fit no schema.
+/// All conflicts that prevent sites from sharing a schema.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", joined(.0, "; "))]
 pub struct Disagreements(pub Vec<Disagreement>);
 
 impl Disagreements {
-    /// The reasons, one a line.
+    /// Formats the conflicts, one per line.
     pub fn lines(&self) -> String {
         joined(&self.0, "\n")
     }

@@ -1,17 +1,19 @@
-//! Sums that are exact, so that mean and deviation do not depend on the order of rows, or on which site has them.
+//! Exact sums, which make the mean and standard deviation independent of row order and of partitioning among
+//! sites.
 //!
-//! A number counts in units of 2^-128 and must be below 2^96. Its sum fits 256 bits, that of its square 512, for up
-//! to 2^31 rows; both wrap like masks do, so that a masked sum needs no other form.
+//! Values are fixed-point numbers in units of 2^-128, with magnitude below 2^96. For up to 2^31 rows, the sum
+//! fits in 256 bits and the sum of squares in 512 bits. Both use wrapping arithmetic, so they can be masked
+//! for secure aggregation without conversion.
 
 use serde::{Deserialize, Serialize};
 
-/// Numbers of this size are not counted: 2^96.
+/// Values of this magnitude (2^96) or more are skipped.
 const LARGEST: f64 = (1_u128 << 96) as f64;
 
-/// Sums of one column of numbers.
+/// The exact count, sum and sum of squares of a numeric column.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moments {
-    /// How many numbers.
+    /// Number of values.
     pub count: u64,
     /// Sum of the numbers: two's complement, least significant limb first, units of 2^-128.
     pub sum: [u64; 4],
@@ -57,7 +59,8 @@ fn product(a: &[u64], b: &[u64], out: &mut [u64]) {
     }
 }
 
-/// Rounded once, by the top 64 bits and a sticky one; the value counts in units of 2^-`unit`.
+/// Converts `limbs`, in units of 2^-`unit`, to `f64`. Rounds only once, using the top 64 bits and a sticky
+/// bit.
 fn to_f64(limbs: &[u64], unit: i32) -> f64 {
     let Some(top) = limbs.iter().rposition(|&limb| limb != 0) else { return 0.0 };
     let shift = limbs[top].leading_zeros();
@@ -67,15 +70,15 @@ fn to_f64(limbs: &[u64], unit: i32) -> f64 {
     (head | u64::from(rest)) as f64 * 2_f64.powi(top as i32 * 64 - shift as i32 - unit)
 }
 
-/// Numbers are collected by their exponent, of which there are so many, before they are added to the limbs.
+/// Number of exponent buckets. Values are summed per exponent before they are added to the limbs.
 const EXPONENTS: usize = 256;
 
-/// Sums over numbers of one exponent, in units of their last bit.
+/// Sums of the values that share one exponent, in units of the last mantissa bit.
 #[derive(Clone, Copy, Default)]
 struct Collected {
     sum: i128,
     squares: u128,
-    /// How often the squares have overflowed.
+    /// Number of times that `squares` has overflowed.
     overflows: u64,
 }
 
@@ -92,20 +95,21 @@ fn put(limbs: &mut [u64], value: u128, by: usize) {
     }
 }
 
-/// Mantissa and exponent of |x| in units of 2^-128.
+/// Returns the mantissa and exponent of |x|, in units of 2^-128.
 fn parts(x: f64) -> (u64, i32) {
     let bits = x.abs().to_bits();
     (bits & ((1 << 52) - 1) | 1 << 52, (bits >> 52) as i32 - 1075 + 128)
 }
 
 impl Moments {
-    /// Sums over numbers; those that are too large (or none) are not counted.
+    /// Computes the sums of `numbers`, skipping NaN and values that are too large.
     pub fn of(numbers: impl Iterator<Item = f64>) -> Self {
         let mut moments = Self::default();
         let mut collected = [Collected::default(); EXPONENTS];
         for x in numbers {
             let (mantissa, exponent) = parts(x);
-            // Small numbers lose their last bits one by one; 0 and what is not counted have other exponents, too.
+            // Zero, tiny values that need truncation, and skipped values have no bucket, so they take the
+            // slow path.
             let Some(to) = collected.get_mut(exponent as usize).filter(|_| x.abs() < LARGEST) else {
                 moments.push(x);
                 continue;
@@ -130,12 +134,12 @@ impl Moments {
         moments
     }
 
-    /// Whether a number is counted: NaN and very large ones are not.
+    /// Returns whether `x` can be included in the sums. NaN and very large values cannot.
     pub fn accepts(x: f64) -> bool {
         x.abs() < LARGEST
     }
 
-    /// Counts a number; `false` if it is too large (or none) and was not counted.
+    /// Adds `x` to the sums. Returns `false` and skips it if it is NaN or too large.
     pub fn push(&mut self, x: f64) -> bool {
         if !Self::accepts(x) {
             return false;
@@ -145,7 +149,7 @@ impl Moments {
             return true;
         }
         let (mantissa, exponent) = parts(x);
-        // |x| in units of 2^-128: 53 bits, moved by `exponent`. What is smaller than a unit is cut off.
+        // |x| in units of 2^-128 is the 53-bit mantissa shifted by `exponent`. Fractions of a unit are truncated.
         let (mantissa, exponent) = if exponent < 0 {
             (mantissa.checked_shr(-exponent as u32).unwrap_or(0), 0)
         } else {
@@ -161,14 +165,15 @@ impl Moments {
         true
     }
 
-    /// Adds the sums of other rows.
+    /// Adds the sums in `other` to these sums.
     pub fn merge(&mut self, other: &Self) {
         self.count += other.count;
         add_all(&mut self.sum, &other.sum);
         add_all(&mut self.squares, &other.squares);
     }
 
-    /// Mean and deviation (over n), each rounded a few times only, always in the same way; `None` without a number.
+    /// Returns the mean and the population standard deviation, or `None` if there are no values. Each result
+    /// is rounded only a few times, deterministically.
     pub fn mean_and_deviation(&self) -> Option<(f64, f64)> {
         if self.count == 0 {
             return None;
@@ -180,7 +185,7 @@ impl Moments {
             negate(&mut size);
         }
         let mean = to_f64(&size, 128) / n * if negative { -1.0 } else { 1.0 };
-        // n · Σx² − (Σx)² in integers: nothing cancels.
+        // Compute n · Σx² − (Σx)² in integers to avoid catastrophic cancellation.
         let mut scaled = [0; 10];
         let mut squared = [0; 10];
         product(&self.squares, &[self.count], &mut scaled);
@@ -206,7 +211,7 @@ mod tests {
         assert_eq!(of(&[1.0, 2.0, 3.0, 4.0]).mean_and_deviation(), Some((2.5, 1.25_f64.sqrt())));
         let (mean, deviation) = of(&[-0.1; 3]).mean_and_deviation().unwrap();
         assert!((mean + 0.1).abs() < 1e-16 && deviation == 0.0);
-        // Unix times: a sum of squares in f64 has lost the deviation.
+        // For Unix timestamps, an f64 sum of squares would lose the standard deviation.
         let (mean, deviation) = of(&[1.7e9, 1.7e9 + 1.0, 1.7e9 + 2.0]).mean_and_deviation().unwrap();
         assert_eq!((mean, deviation), (1.7e9 + 1.0, (2.0_f64 / 3.0).sqrt()));
         assert_eq!(Moments::default().mean_and_deviation(), None);

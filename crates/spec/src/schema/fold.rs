@@ -1,14 +1,15 @@
-//! Names that people take for the same: sites spell columns and classes as their programs do.
+//! Normalisation of column and class names, which different sites spell differently.
 
 use unicode_normalization::UnicodeNormalization;
 
-/// Equal for words that differ in case, blanks, the form of accents or a full stop at the end only.
+/// Normalises a value so that differences in case, whitespace, Unicode form and trailing full stops are
+/// ignored.
 pub fn fold(word: &str) -> String {
     let text: String = word.nfkc().filter(|c| !c.is_control() || c.is_whitespace()).collect();
     text.split_whitespace().collect::<Vec<_>>().join(" ").trim_end_matches('.').to_lowercase()
 }
 
-/// Equal for names of one column: `Mean radius`, `mean_radius` and `mean.radius`.
+/// Normalises a column name so that `Mean radius`, `mean_radius` and `mean.radius` are equal.
 pub fn fold_name(name: &str) -> String {
     let folded = fold(name);
     let parts = folded.split(|c: char| !c.is_alphanumeric()).filter(|part| !part.is_empty());

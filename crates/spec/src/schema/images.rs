@@ -1,51 +1,51 @@
-//! The schema of images: their classes by name, and the one form that all of them get.
+//! The schema of an image dataset: its class names and the common format of its images.
 
 use super::{Disagreement, VALUES_MAX, fold};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Form and classes of a run's images.
+/// Format and classes of a run's images.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ImageSchema {
-    /// The classes: the first is class 0.
+    /// Class names in index order, starting with class 0.
     pub classes: Vec<String>,
-    /// 1 for grey, 3 for colour.
+    /// Number of channels: 1 for greyscale, 3 for colour.
     pub channels: usize,
-    /// Rows.
+    /// Image height, from 1 to 65,535 pixels.
     pub height: usize,
-    /// Columns.
+    /// Image width, from 1 to 65,535 pixels.
     pub width: usize,
-    /// How an image of another size gets this one.
+    /// How images with a different aspect ratio are resized. Default: `crop`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fit: Fit,
-    /// Bits used of each sample, for cameras with more than 8.
+    /// Significant bits per sample, from 8 to 16. Default: 8.
     #[serde(default = "eight", skip_serializing_if = "is_eight")]
     pub bits: u8,
-    /// Mean of each channel, of values from 0 to 1.
+    /// Mean of each channel, with pixel values scaled to the range 0 to 1.
     pub mean: Vec<f64>,
-    /// Standard deviation of each channel.
+    /// Standard deviation of each channel, on the same scale as `mean`.
     pub std: Vec<f64>,
 }
 
-/// Description of a site's images: names, their form, and exact sums over all pixels.
+/// A site's description of its images: class names, format and exact pixel sums.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ImageSite {
     /// Name of the site.
     pub site: String,
-    /// Classes and form of the site's images; `mean` and `std` are its own.
+    /// Classes and format of the site's images. `mean` and `std` cover only this site.
     pub images: ImageSchema,
-    /// Images that the sums are over.
+    /// Number of images included in the sums.
     pub count: u64,
-    /// Sum of each channel, of values from 0 to 255.
+    /// Sum of the pixel values (0 to 255) in each channel.
     pub sums: Vec<u64>,
-    /// Sum of their squares.
+    /// Sum of the squared pixel values in each channel.
     pub squares: Vec<u64>,
 }
 
-/// The schema that fits the images of all sites; it does not depend on their order.
+/// Merges the sites' image descriptions into one schema. The result does not depend on their order.
 ///
 /// # Errors
-/// If their sizes or ranges differ: which, and what to do.
+/// Fails if image sizes or bit depths differ. The error names the key to change.
 pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Disagreement> {
     all.sort_by(|a, b| a.site.cmp(&b.site));
     let (first, others) = all.split_first().ok_or(Disagreement::Nobody("images"))?;
@@ -71,14 +71,14 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
             }
         }
     }
-    // Sites that number their classes alike keep the numbers, by which first weights may go.
+    // Keep the class order if all sites agree on it, because the initial weights may depend on it.
     if all.iter().any(|site| site.images.classes != classes) {
         classes.sort_by_key(|class| fold(class));
     }
     let channels = all.iter().map(|site| site.images.channels).max().unwrap_or(1);
     let pixels: u128 = all.iter().map(|site| u128::from(site.count)).sum::<u128>() * (height * width) as u128;
     let sum = |of: fn(&ImageSite) -> &Vec<u64>, channel: usize| -> u128 {
-        // A grey image among coloured ones has three equal channels.
+        // When other sites have colour images, a greyscale image counts as three equal channels.
         let at = |site: &ImageSite| of(site).get(channel).or_else(|| of(site).first()).copied().unwrap_or(0);
         all.iter().map(|site| u128::from(at(site))).sum()
     };
@@ -94,37 +94,37 @@ pub(super) fn agree_on_images(mut all: Vec<ImageSite>) -> Result<ImageSchema, Di
         };
         let variance = spread as f64 / all.max(1) as f64;
         mean.push(total as f64 / pixels.max(1) as f64 / 255.0);
-        // A constant channel has no scale of its own.
+        // A constant channel has zero variance, so leave it unscaled.
         std.push(if variance > 0.0 { variance.sqrt() / 255.0 } else { 1.0 });
     }
     Ok(ImageSchema { classes, channels, height, width, fit, bits, mean, std })
 }
 
-/// How an image of another size gets the run's.
+/// How an image is resized to the run's image size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fit {
-    /// Scaled until it covers the size; the middle is kept.
+    /// Scales the image to cover the target size, then crops the centre.
     #[default]
     Crop,
-    /// Scaled until it is inside; the rest is black.
+    /// Scales the image to fit inside the target size, then pads it with black.
     Pad,
-    /// Scaled in both directions apart.
+    /// Scales the height and width independently.
     Stretch,
 }
 
-/// A size to scale images to.
+/// Target size of images, in pixels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Size {
-    /// One number for rows and columns.
+    /// A single number for both height and width.
     Square(u16),
-    /// Rows and columns.
+    /// A pair `[height, width]`.
     Sides([u16; 2]),
 }
 
 impl Size {
-    /// Rows and columns, each at least 1.
+    /// Returns the height and width, each at least 1.
     pub fn rows_and_columns(self) -> (usize, usize) {
         let [height, width] = match self {
             Self::Square(side) => [side, side],
@@ -149,7 +149,7 @@ fn is_eight(bits: &u8) -> bool {
 }
 
 impl ImageSchema {
-    /// Whether images of both schemas have the same classes and size, whatever their scale.
+    /// Returns whether the two schemas are equal apart from `mean` and `std`.
     pub(super) fn has_form_of(&self, other: &Self) -> bool {
         let scale = |images: &Self| (images.mean.clone(), images.std.clone());
         let (mean, std) = scale(other);

@@ -1,8 +1,9 @@
-//! Schema of a run's data: its columns, in which order, of which kind, and on which scale.
+//! The schema of a run's data: the order, types and scaling of its columns.
 //!
-//! A run fixes one schema and its model carries it, so that each site, and each later file, gives the model the same
-//! inputs whatever the order, the spelling and the dialect of its tables. People write it in the run file as
-//! `[data.schema]` (`starling schema` makes it); records, messages and model files hold the same as JSON.
+//! A run has one schema, which is stored with its model. Every site and every later input file therefore
+//! produces the same model inputs, regardless of column order, spelling or CSV dialect. Users write the
+//! schema as `[data.schema]` in the run file, or generate it with `starling schema`. Records, messages and
+//! model files store it as JSON.
 
 mod agreement;
 mod disagreement;
@@ -28,35 +29,35 @@ use images::agree_on_images;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Version of the schemas that this program writes and the newest that it reads.
+/// The schema version that this build writes, and the newest that it reads.
 pub const VERSION: u32 = 1;
-/// Most columns of a table.
+/// Maximum number of columns in a table.
 pub const COLUMNS_MAX: usize = 10_000;
-/// Most values of a category, and most classes of a label.
+/// Maximum number of values in a categorical column, and of classes in a label.
 pub const VALUES_MAX: usize = 10_000;
 
-/// Why a schema or the description of a site's data cannot be used.
+/// The error returned for an invalid schema or site description.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SchemaError {
-    /// The text is no schema, or one of a newer program.
+    /// The text cannot be parsed as a supported schema.
     #[error("{0}")]
     Text(String),
-    /// A newer program wrote it.
-    #[error("the data schema is version {0}, this program knows {VERSION}: use a newer one")]
+    /// The schema was written by a newer release.
+    #[error("the data schema is version {0}, but this release supports {VERSION}: use a newer release")]
     Version(u32),
-    /// The schema contradicts itself, or has keys that no schema has.
+    /// The schema is inconsistent or has unknown keys.
     #[error("data schema: {0}")]
     Content(String),
-    /// The form of a site's images contradicts itself.
+    /// A site's image format is invalid.
     #[error("{0}")]
     Images(String),
-    /// Sums over pixels that do not belong to the images.
+    /// The number of pixel sums does not match the number of channels.
     #[error("expected one sum for each channel")]
     Sums,
-    /// A table that is larger than any run takes.
+    /// The table has too many columns or categorical values.
     #[error("expected at most {COLUMNS_MAX} columns and values")]
     Size,
-    /// More characters than an alphabet takes.
+    /// The alphabet has too many characters.
     #[error("expected at most {ALPHABET_MAX} characters")]
     Characters,
 }
@@ -65,81 +66,83 @@ pub enum SchemaError {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Versioned")]
 pub struct Schema {
-    /// Version, raised by what an older reader must not ignore.
+    /// Version of the schema format, currently 1. It increases with changes that older releases must not
+    /// ignore.
     version: u32,
     /// Description of the data.
     #[serde(flatten)]
     content: Content,
 }
 
-/// Description of data, by their form.
+/// Description of a table, image or text dataset, selected by `kind`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Content {
-    /// Columns.
+    /// Tabular data.
     Table(TableSchema),
     /// Images with one label each.
     Images(ImageSchema),
-    /// Text whose characters are predicted one by one.
+    /// Text for next-character prediction.
     Text(TextSchema),
 }
 
-/// Columns of a table and what is predicted from them.
+/// The label and feature columns of a table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TableSchema {
-    /// Column that is predicted.
+    /// The column to predict.
     pub label: Column,
-    /// The model's inputs, in this order.
+    /// The feature columns, in the order of the model's inputs.
     pub columns: Vec<Column>,
 }
 
-/// A column by its name.
+/// A named column of a table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Column {
-    /// Name, as one of the sites spells it; others are matched by [`fold_name`].
+    /// Column name. Matching ignores differences in case, spacing and punctuation.
     pub name: String,
-    /// Kind of its values.
+    /// Type of the column's values.
     #[serde(flatten)]
     pub kind: ColumnKind,
 }
 
-/// Kind of a column's values, and how they become a model's input.
+/// The type of a column, which determines how its values are encoded as model inputs.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum ColumnKind {
-    /// A quantity: the input is (x − `mean`) / `std`, and 0 for a gap.
+    /// A numeric column. The input is (x − `mean`) / `std`, or 0 for a missing value.
     Number {
         /// Mean over all sites.
         mean: f64,
-        /// Standard deviation over all sites; 0 counts as 1.
+        /// Standard deviation over all sites. A value of 0 is treated as 1.
         std: f64,
-        /// Unit of measurement, where a site told.
+        /// Unit of measurement, if a site reported one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unit: Option<String>,
     },
-    /// The input is 1 for yes, 0 for no and 0.5 for a gap; as a label, no is class 0 and yes class 1.
+    /// A boolean column. The input is 1 for yes, 0 for no and 0.5 for a missing value. As a label, no is
+    /// class 0 and yes is class 1.
     YesNo {},
-    /// One input for each value, 1 for the cell's own; a gap or another value sets none. As a label, the first value
-    /// is class 0.
+    /// A categorical column, one-hot encoded. A missing or unknown value gives all zeros. As a label, the
+    /// first value is class 0.
     Category {
-        /// The values in order.
+        /// The possible values, in encoding order.
         values: Vec<String>,
     },
 }
 
-/// Scale of a number that is predicted: models are trained on (x − `mean`) / `std`.
+/// Scaling of a regression target. Models are trained on (x − `mean`) / `std`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Quantity {
     /// Mean over all sites.
     pub mean: f64,
     /// Standard deviation over all sites; above 0.
     pub std: f64,
-    /// Unit of measurement, where a site told one.
+    /// Unit of measurement, if a site reported one.
     pub unit: Option<String>,
 }
 
 impl ColumnKind {
-    /// Number of a model's inputs that a column takes.
+    /// Returns the number of model inputs that encode this column.
     pub fn inputs(&self) -> usize {
         match self {
             Self::Number { .. } | Self::YesNo {} => 1,
@@ -149,19 +152,19 @@ impl ColumnKind {
 }
 
 impl TableSchema {
-    /// Length of a model's input.
+    /// Returns the length of the model's input vector.
     pub fn dimension(&self) -> usize {
         self.columns.iter().map(|column| column.kind.inputs()).sum()
     }
 
-    /// Scale of the number that is predicted; `None` if classes are.
+    /// Returns the scaling of the regression target, or `None` for classification.
     pub fn quantity(&self) -> Option<Quantity> {
         let ColumnKind::Number { mean, std, unit } = &self.label.kind else { return None };
         let std = if *std > 0.0 { *std } else { 1.0 };
         Some(Quantity { mean: *mean, std, unit: unit.clone() })
     }
 
-    /// The classes by name; none if a number is predicted.
+    /// Returns the class names, or an empty vector for regression.
     pub fn classes(&self) -> Vec<String> {
         match &self.label.kind {
             ColumnKind::Number { .. } => Vec::new(),
@@ -180,7 +183,7 @@ impl TableSchema {
             let Column { name, kind } = column;
             let wrong = |what: &str| Err(format!("column `{name}`: {what}"));
             if !names.insert(fold_name(name)) {
-                return wrong("there are two of this name");
+                return wrong("the name occurs twice");
             }
             match kind {
                 ColumnKind::Number { mean, std, .. }
@@ -220,12 +223,12 @@ impl From<TextSchema> for Schema {
 }
 
 impl Schema {
-    /// Description of the data.
+    /// Returns the table, image or text schema.
     pub fn content(&self) -> &Content {
         &self.content
     }
 
-    /// The classes by name; none if numbers or characters are predicted.
+    /// Returns the class names, or an empty vector for regression and text.
     pub fn classes(&self) -> Vec<String> {
         match &self.content {
             Content::Table(table) => table.classes(),
@@ -234,7 +237,7 @@ impl Schema {
         }
     }
 
-    /// Scale of the number that is predicted; `None` if classes are.
+    /// Returns the scaling of the regression target, or `None` for classification.
     pub fn quantity(&self) -> Option<Quantity> {
         match &self.content {
             Content::Table(table) => table.quantity(),
@@ -242,12 +245,13 @@ impl Schema {
         }
     }
 
-    /// The form that records and model files hold.
+    /// Serialises the schema to the JSON stored in records and model files.
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).expect("names and finite numbers only")
     }
 
-    /// Name of what is predicted, such as a table's column; empty for images.
+    /// Returns the name of the prediction target, such as a table's label column. The name is empty for
+    /// images.
     pub fn predicts(&self) -> &str {
         match &self.content {
             Content::Table(table) => &table.label.name,
@@ -256,7 +260,7 @@ impl Schema {
         }
     }
 
-    /// Columns of a table from which the inputs are made; 0 for images and text.
+    /// Returns the number of feature columns, or 0 for images and text.
     pub fn columns(&self) -> usize {
         match &self.content {
             Content::Table(table) => table.columns.len(),
@@ -264,7 +268,7 @@ impl Schema {
         }
     }
 
-    /// Length of a model's input; of text, how many characters it tells apart.
+    /// Returns the length of the model's input vector, or the vocabulary size for text.
     pub fn inputs(&self) -> usize {
         match &self.content {
             Content::Table(table) => table.dimension(),
@@ -273,15 +277,15 @@ impl Schema {
         }
     }
 
-    /// Reads [`Self::to_json`].
+    /// Parses the output of [`Self::to_json`].
     ///
     /// # Errors
-    /// What is wrong with it, or that a newer program wrote it.
+    /// Fails if the schema is invalid or was written by a newer release.
     pub fn from_json(text: &str) -> Result<Self, SchemaError> {
         serde_json::from_str(text).map_err(|error| SchemaError::Text(error.to_string()))
     }
 
-    /// The form that a run file takes: `[data.schema]`.
+    /// Formats the schema as the `[data.schema]` section of a run file.
     pub fn to_run_file(&self) -> String {
         #[derive(Serialize)]
         struct Data<'a> {
@@ -298,7 +302,7 @@ impl Schema {
     }
 }
 
-/// A schema of which only the version is understood for certain.
+/// A partly parsed schema, used to check the version before the content.
 #[derive(Deserialize)]
 struct Versioned {
     version: u32,
@@ -321,7 +325,8 @@ impl TryFrom<Versioned> for Schema {
         let mut content: Content = serde_json::from_value(written.into())
             .map_err(|error| SchemaError::Content(crate::nearest::explain(&error.to_string())))?;
         if let Content::Text(text) = &mut content {
-            // No text has them, but an editor may have ended the lines of a run file with them.
+            // Texts never contain carriage returns, but an editor may have added them to the run file as line
+            // endings.
             text.alphabet.retain(|character| character != '\r');
         }
         let checked = match &content {
@@ -334,8 +339,8 @@ impl TryFrom<Versioned> for Schema {
     }
 }
 
-/// Replaces the `range` of a number by the mean and the deviation of equally likely values in it: nobody has to look at
-/// data for them.
+/// Replaces a numeric column's `range` with the mean and standard deviation of the uniform distribution on
+/// that range. This gives a scale without looking at the data.
 fn scale_by_range(column: &mut serde_json::Value) -> Result<(), SchemaError> {
     let Some(column) = column.as_object_mut() else { return Ok(()) };
     let Some(range) = column.remove("range") else { return Ok(()) };
@@ -408,10 +413,14 @@ mod tests {
     fn what_cannot_be_used_is_refused_with_its_cause() {
         let good = schema().to_json();
         for (from, to, want) in [
-            ("\"version\":1", "\"version\":2", "is version 2, this program knows 1: use a newer one"),
+            (
+                "\"version\":1",
+                "\"version\":2",
+                "is version 2, but this release supports 1: use a newer release",
+            ),
             ("\"table\"", "\"tabel\"", "table"),
             ("\"std\":1.5", "\"std\":-1.0", "`crp`: expected a finite"),
-            ("\"smoker\"", "\"Town\"", "`Town`: there are two"),
+            ("\"smoker\"", "\"Town\"", "`Town`: the name occurs twice"),
             ("\"malignant\"", "\"Benign \"", "`diagnosis`: expected 1 to 10000 `values`, no two alike"),
         ] {
             let text = good.replacen(from, to, 1);

@@ -1,20 +1,20 @@
-//! Schemas for private runs, whose scale must not come from the records: a template to fill in, and a test for schemas
-//! that were measured instead.
+//! Schemas for private runs, whose scaling must not be computed from the records. Provides a template to fill
+//! in, and a heuristic that detects schemas computed from data.
 //!
-//! A schema does not record its origin, because all releases must serialise it alike. The test therefore looks at the
-//! digits: people write short numbers, and measured statistics have long ones.
+//! A schema does not record its origin, because all releases must serialise it identically. The heuristic
+//! therefore counts digits: people write short numbers, whereas measured statistics have many digits.
 
 use super::{ColumnKind, Content, Schema, TableSchema, TextSchema, VERSION};
 use std::fmt::Write as _;
 
-/// Significant digits of a handwritten end of a `range`.
+/// Maximum significant digits in a handwritten `range` bound.
 const RANGE_DIGITS: usize = 6;
-/// Significant digits of a handwritten `mean` or `std` of a column.
+/// Maximum significant digits in a handwritten `mean` or `std` of a column.
 const COLUMN_DIGITS: usize = 2;
-/// Significant digits of published constants for images, such as MNIST's 0.1307.
+/// Maximum significant digits in published image constants, such as MNIST's 0.1307.
 const CHANNEL_DIGITS: usize = 4;
 
-/// Whether a schema's scale or alphabet appears to be computed from data.
+/// Returns whether a schema's scaling or alphabet appears to be computed from data.
 pub(crate) fn looks_measured(schema: &Schema) -> bool {
     match schema.content() {
         Content::Table(table) => table.columns.iter().chain([&table.label]).any(|column| match column.kind {
@@ -36,14 +36,14 @@ fn is_handwritten(mean: f64, std: f64) -> bool {
         || [mean, std].iter().all(|x| is_short(*x, COLUMN_DIGITS, 0.0))
 }
 
-/// Whether `x` is within `tolerance` of zero or of a number with at most so many significant digits.
+/// Returns whether `x` is within `tolerance` of zero or of a number with at most `digits` significant digits.
 fn is_short(x: f64, digits: usize, tolerance: f64) -> bool {
     let rounded = format!("{x:.*e}", digits - 1).parse::<f64>();
     x.abs() <= tolerance || rounded.is_ok_and(|rounded| (rounded - x).abs() <= tolerance)
 }
 
-/// Writes `[data.schema]` with an empty `range` in place of each mean and deviation. A run file does not accept it until
-/// the ranges are filled in.
+/// Returns a `[data.schema]` template with an empty `range` in place of each mean and standard deviation. The
+/// template is invalid until the ranges are filled in.
 pub fn template(table: &TableSchema) -> String {
     let quoted = |text: &String| toml::Value::from(text.as_str()).to_string();
     let mut text = format!(

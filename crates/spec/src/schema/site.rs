@@ -1,4 +1,4 @@
-//! Descriptions that sites give of their data, whatever they are.
+//! A site's description of its table, images or text, as used in schema negotiation.
 
 use super::{
     Agreed, COLUMNS_MAX, Description, Disagreement, Disagreements, ImageSite, LEAST, SchemaError, TextSite,
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Site {
-    /// Form and classes of images, and sums over their pixels.
+    /// Image format, class names and pixel sums.
     Images(ImageSite),
     /// Columns of a table.
     Table(Description),
@@ -19,7 +19,7 @@ pub enum Site {
 }
 
 impl Site {
-    /// Name of the site.
+    /// Returns a mutable reference to the site's name.
     pub fn name_mut(&mut self) -> &mut String {
         match self {
             Self::Images(ImageSite { site, .. })
@@ -28,7 +28,8 @@ impl Site {
         }
     }
 
-    /// Whether this description takes the place of an older one: sums over images of another form stay known.
+    /// Returns whether this description supersedes `old`. An image description supersedes only one from the
+    /// same site with the same format, so sums reported for other formats are remembered.
     pub fn replaces(&self, old: &Self) -> bool {
         match (self, old) {
             (Self::Images(now), Self::Images(old)) => {
@@ -38,8 +39,8 @@ impl Site {
         }
     }
 
-    /// Tells of each column what was told of it before, if its values have changed by so few that a difference of sums
-    /// would tell of single ones. `before` is what all sites of this owner have told.
+    /// Reuses previously reported sums wherever so few rows have changed that the difference would reveal
+    /// individual values. `before` holds the earlier descriptions of all this owner's sites.
     pub fn repeat(&mut self, before: &[Self]) {
         match self {
             Self::Images(now) => {
@@ -67,15 +68,15 @@ impl Site {
                     }
                 }
             }
-            // It has no sums.
+            // A text description contains no sums.
             Self::Text(_) => {}
         }
     }
 
-    /// Checks what came from another machine.
+    /// Validates a description received from another machine.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the description is inconsistent or exceeds the size limits.
     pub fn check(&self) -> Result<(), SchemaError> {
         match self {
             Self::Images(ImageSite { images, sums, squares, .. }) => {
@@ -93,10 +94,10 @@ impl Site {
     }
 }
 
-/// The schema that fits the data of all sites; it does not depend on their order.
+/// Merges all sites' descriptions into one schema. The result does not depend on their order.
 ///
 /// # Errors
-/// Every reason why there is none.
+/// Returns every conflict that prevents a common schema.
 pub fn agree_on(sites: Vec<Site>) -> Result<Agreed, Disagreements> {
     let mut tables = Vec::new();
     let mut images = Vec::new();
@@ -120,11 +121,11 @@ pub fn agree_on(sites: Vec<Site>) -> Result<Agreed, Disagreements> {
         let schema = agree_on_images(images)?;
         return Ok(Agreed { schema: schema.into(), notes: Vec::new() });
     }
-    // A few rows say neither what kind a column is nor that it is missing.
+    // A table with very few rows is not reliable evidence of a column's type or absence.
     let (mut small, large): (Vec<Description>, Vec<Description>) =
         tables.into_iter().partition(Description::is_small);
     let tables = if large.is_empty() { std::mem::take(&mut small) } else { large };
-    let left_out = small.iter().map(|site| format!("{} has too few rows to have a say", site.site));
+    let left_out = small.iter().map(|site| format!("{} has too few rows to influence the schema", site.site));
     let left_out: Vec<String> = left_out.collect();
     agree(tables).map(|agreed| Agreed { notes: [left_out, agreed.notes].concat(), ..agreed })
 }

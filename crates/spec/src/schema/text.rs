@@ -1,6 +1,6 @@
-//! The schema of text: its alphabet, the characters that have a number of their own.
+//! The schema of a text dataset: the alphabet of characters that have their own token index.
 //!
-//! Sites tell which characters occur at least [`LEAST`](super::LEAST) times, never a text.
+//! Sites report only which characters occur at least [`LEAST`](super::LEAST) times, never the text itself.
 
 use super::{Agreed, SchemaError};
 use serde::{Deserialize, Serialize};
@@ -10,13 +10,14 @@ use std::{
 };
 use unicode_normalization::{UnicodeNormalization, is_nfc};
 
-/// Most characters of an alphabet.
+/// Maximum number of characters in an alphabet.
 pub const ALPHABET_MAX: usize = 4096;
 
 /// Alphabet of a run's text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextSchema {
-    /// The characters: the first is number 0. All others share the number behind the last.
+    /// Up to 4096 distinct characters in token order, starting at index 0. All other characters share one
+    /// extra index at the end.
     pub alphabet: String,
 }
 
@@ -25,29 +26,30 @@ pub struct TextSchema {
 pub struct TextSite {
     /// Name of the site.
     pub site: String,
-    /// Characters that occur at least [`LEAST`](super::LEAST) times, by code point.
+    /// Characters that occur at least [`LEAST`](super::LEAST) times, sorted by code point.
     pub characters: String,
 }
 
-/// Whether a character is in [`TextSchema::plain`].
+/// Returns whether `character` is in [`TextSchema::plain`].
 fn is_plain(character: char) -> bool {
     matches!(character, '\n' | ' '..='~')
 }
 
 impl TextSchema {
-    /// Line feed and printable ASCII: the alphabet of runs and models without a schema.
+    /// Returns the default alphabet for runs and models without a schema: line feed and printable ASCII.
     pub fn plain() -> Self {
         Self { alphabet: std::iter::once('\n').chain(' '..='~').collect() }
     }
 
-    /// Numbers that characters have: one for each of the alphabet, and one for all others.
+    /// Returns the vocabulary size: one token per character of the alphabet, plus one for unknown characters.
     pub fn vocabulary(&self) -> usize {
         self.alphabet.chars().count() + 1
     }
 
-    /// The form that a run file takes, with the alphabet on one line, where no editor changes it.
+    /// Formats the schema for a run file. The alphabet is escaped onto one line so that editors do not alter
+    /// it.
     pub(super) fn to_run_file(&self, version: u32) -> String {
-        // TOML knows the escapes of JSON, and wants one more.
+        // TOML accepts JSON's escapes, but also requires DEL to be escaped.
         let alphabet = serde_json::to_string(&self.alphabet).expect("a string").replace('\u{7f}', "\\u007f");
         format!("[data.schema]\nversion = {version}\nkind = \"text\"\nalphabet = {alphabet}\n")
     }
@@ -69,10 +71,11 @@ impl TextSite {
     }
 }
 
-/// The alphabet that suits the texts of all sites, by code point; it does not depend on their order.
+/// Merges the sites' characters into one alphabet, sorted by code point. The result does not depend on site
+/// order.
 ///
-/// Sites that have nothing beyond [`TextSchema::plain`] agree on that, so that their model is one of those without a
-/// schema. If there are too many characters, those of the most sites stay.
+/// If no site has characters outside [`TextSchema::plain`], that alphabet is used, so the model matches one
+/// trained without a schema. If there are too many characters, those reported by the most sites are kept.
 pub fn agree_on_text(sites: &[TextSite]) -> Agreed {
     let mut told: BTreeMap<char, usize> = BTreeMap::new();
     for site in sites {
@@ -100,7 +103,7 @@ pub fn agree_on_text(sites: &[TextSite]) -> Agreed {
     Agreed { schema: TextSchema { alphabet }.into(), notes }
 }
 
-/// A text in the form in which alphabets list its characters (NFC): a letter and its accent are one character.
+/// Normalises `text` to NFC, the form that alphabets use, in which a letter and its accent are one character.
 pub fn composed(text: String) -> String {
     if is_nfc(&text) { text } else { text.nfc().collect() }
 }
