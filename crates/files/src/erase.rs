@@ -1,4 +1,4 @@
-//! Removal of secrets, for whoever takes the disk later.
+//! Erasure of files that hold secrets, so that they cannot be recovered from the disk later.
 
 use crate::{folder_of, sync_folder};
 use std::{
@@ -7,14 +7,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Extension of a file that is being erased: nobody takes what is left of it for a secret.
+/// Extension given to a file during erasure, so that a partly overwritten file is never read as a valid
+/// secret.
 const ERASED: &str = "erased";
 
-/// Removes a file durably, after its bytes were overwritten. Disks that write elsewhere keep a copy for some time. One
-/// that does not exist is in order.
+/// Overwrites a file with zeros and removes it durably. A missing file is not an error. Storage that does not
+/// write in place may keep a copy for some time.
 ///
 /// # Errors
-/// If it cannot be renamed, written or removed.
+/// Fails if the file cannot be renamed, written or removed.
 pub fn erase_file(path: &Path) -> io::Result<()> {
     let mut away = path.as_os_str().to_owned();
     away.push(".");
@@ -28,10 +29,10 @@ pub fn erase_file(path: &Path) -> io::Result<()> {
     finish(&away)
 }
 
-/// Finishes what a crash has interrupted in a folder.
+/// Completes any erasures in `folder` that a crash interrupted.
 ///
 /// # Errors
-/// If the folder cannot be read, or a file not be removed.
+/// Fails if the folder cannot be read or a file cannot be removed.
 pub fn finish_erasing(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();

@@ -1,8 +1,8 @@
-//! Files that a crash leaves whole: the old one or the new one, never a part.
+//! Atomic, durable file operations. After a crash, a file has either its old or its new content.
 //!
-//! The content goes into a neighbour, which is synced and renamed. A rename is durable once the folder is synced, too.
-//! Some file systems (SMB, FUSE, 9p) cannot sync a folder and answer EINVAL or ENOTSUP. The file itself is synced there
-//! as everywhere, so that answer is no failure.
+//! The content is written to a temporary file in the same folder, which is synced and renamed. The folder is
+//! then synced to make the rename durable. Some file systems (SMB, FUSE, 9p) cannot sync a folder and return
+//! EINVAL or ENOTSUP. These errors are ignored, because the file itself has still been synced.
 
 mod erase;
 mod text;
@@ -20,21 +20,22 @@ use std::{
 };
 use tempfile::NamedTempFile;
 
-/// Mode of a file for everybody whom the process's umask lets read it.
+/// File mode for ordinary files, restricted only by the process's umask.
 pub const SHARED: u32 = 0o666;
-/// Mode of a file that holds a secret: for its owner alone.
+/// File mode for secrets, which only the owner can read and write.
 pub const SECRET: u32 = 0o600;
 
-/// Beginning of a neighbour's name.
+/// Prefix of temporary file names.
 const NEIGHBOUR: &str = ".starling-";
 /// Extension of a folder that is being removed.
 const REMOVED: &str = "removed";
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Puts a new file of this mode in the place of `path`, durably, or leaves what is there.
+/// Atomically and durably replaces `path` with a new file of the given `mode`. If writing fails, the old file
+/// is kept.
 ///
 /// # Errors
-/// If it cannot be written, or `write` fails.
+/// Fails if the file cannot be written or `write` fails.
 pub fn replace_file(
     path: &Path,
     mode: u32,
@@ -44,10 +45,10 @@ pub fn replace_file(
     sync_folder(folder_of(path))
 }
 
-/// Writes a file as [`replace_file`] does where there is none.
+/// Creates a file like [`replace_file`], but never overwrites an existing one.
 ///
 /// # Errors
-/// If there is one already, it cannot be written, or `write` fails.
+/// Fails if the file already exists, cannot be written, or `write` fails.
 pub fn create_file(
     path: &Path,
     mode: u32,
@@ -57,10 +58,11 @@ pub fn create_file(
     sync_folder(folder_of(path))
 }
 
-/// Makes names durable that were made, changed or removed in a folder, where its file system can do that.
+/// Syncs `folder` so that file creations, renames and removals in it are durable, if the file system supports
+/// this.
 ///
 /// # Errors
-/// If the folder cannot be opened, or its disk fails.
+/// Fails if the folder cannot be opened or synced.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
     File::open(folder)?.sync_all().or_else(|error| match Errno::from_io_error(&error) {
@@ -69,10 +71,10 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     })
 }
 
-/// Removes what crashes have left half written in a folder. Only for whoever alone writes files there.
+/// Removes temporary files that crashes left in `folder`. The caller must be the folder's only writer.
 ///
 /// # Errors
-/// If the folder cannot be read or changed; one that does not exist is in order.
+/// Fails if the folder cannot be read or changed. A missing folder is not an error.
 pub fn remove_partial(folder: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -87,16 +89,16 @@ pub fn remove_partial(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Tells whether a name is that of a file which is being written, or which a crash has left half written.
+/// Returns whether `name` is a temporary file, either still being written or left by a crash.
 pub fn is_partial(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(NEIGHBOUR.as_bytes())
 }
 
-/// Removes a folder so that a crash leaves all of it under its name, or nothing. The next call removes what is left
-/// under another one.
+/// Removes a folder atomically by renaming it first. After a crash, it is either intact or gone, and the next
+/// call cleans up the renamed remains.
 ///
 /// # Errors
-/// Fails if the folder cannot be renamed or removed; one that does not exist is in order.
+/// Fails if the folder cannot be renamed or removed. A missing folder is not an error.
 pub fn remove_folder(folder: &Path) -> io::Result<()> {
     let away = folder.with_added_extension(REMOVED);
     let unless_absent = |done: io::Result<()>| match done {
@@ -112,7 +114,7 @@ fn folder_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("."))
 }
 
-/// Writes the content beside its place; removed when it is dropped.
+/// Writes and syncs a temporary file next to `path`. The file is removed when the result is dropped.
 fn neighbour(
     path: &Path,
     mode: u32,
@@ -195,7 +197,7 @@ mod tests {
         remove_partial(&folder.path().join("none")).unwrap();
     }
 
-    /// Folders of /proc answer EINVAL.
+    /// Syncing a folder in /proc returns EINVAL.
     #[cfg(target_os = "linux")]
     #[test]
     fn a_folder_that_cannot_be_synced_is_passed_over() {

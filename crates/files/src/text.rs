@@ -1,4 +1,4 @@
-//! Text that people wrote with whatever editor they have.
+//! Reading of user-edited text files, in the encodings that common editors produce.
 
 use std::{
     fs,
@@ -6,22 +6,22 @@ use std::{
     path::Path,
 };
 
-/// Largest file of settings, bytes.
+/// Maximum size of a settings file, in bytes.
 const SETTINGS: u64 = 64 << 20;
 
-/// Reads a file that holds settings as [`read_text`] does; one that is larger than any is refused before it is read.
+/// Reads a settings file like [`read_text`], after checking its size.
 ///
 /// # Errors
-/// Also if it is too large.
+/// Fails if the file is too large, or if `read_text` fails.
 pub fn read_settings(path: &Path) -> io::Result<String> {
     refuse_large(path)?;
     read_text(path)
 }
 
-/// Refuses a file that is larger than any with settings or keys.
+/// Checks that a file is not too large to be a settings or key file.
 ///
 /// # Errors
-/// If it is, or cannot be looked at.
+/// Fails if the file is too large or its metadata cannot be read.
 pub fn refuse_large(path: &Path) -> io::Result<()> {
     let size = fs::metadata(path)?.len();
     if size <= SETTINGS {
@@ -31,11 +31,11 @@ pub fn refuse_large(path: &Path) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::FileTooLarge, said))
 }
 
-/// Reads a file in UTF-8, or in UTF-16 with a byte order mark, as `>` of Windows' PowerShell writes it; the mark is
-/// taken away.
+/// Reads a file in UTF-8, or in UTF-16 with a byte order mark (as written by `>` in Windows PowerShell). The
+/// byte order mark is removed.
 ///
 /// # Errors
-/// If it cannot be read, or is in another encoding: where, and what to do.
+/// Fails if the file cannot be read or has another encoding. For invalid UTF-8, the error names the line.
 pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = fs::read(path)?;
     let damaged = |text: String| io::Error::new(ErrorKind::InvalidData, text);

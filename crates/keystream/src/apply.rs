@@ -1,4 +1,4 @@
-//! Key streams on vectors of integers, in one pass: the blocks that were just made are added from the nearest cache.
+//! Adds a key stream to a vector of integers in one pass, using each block while it is still in the L1 cache.
 
 use crate::wide;
 use rand_chacha::{
@@ -6,22 +6,22 @@ use rand_chacha::{
     rand_core::{Rng, SeedableRng},
 };
 
-/// Bytes of a block of the cipher.
+/// Size of a ChaCha20 block, in bytes.
 const BLOCK: u64 = 64;
-/// Bytes that the plain cipher makes at a time.
+/// Number of bytes that the portable implementation generates at a time.
 const PIECE: usize = 4 * 1024;
 
-/// Whether a stream is added or taken off.
+/// Whether a key stream is added or subtracted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sign {
-    /// Added.
+    /// Add the key stream.
     Plus,
-    /// Taken off.
+    /// Subtract the key stream.
     Minus,
 }
 
 impl Sign {
-    /// The other one.
+    /// Returns the opposite sign.
     #[must_use]
     pub fn opposite(self) -> Self {
         match self {
@@ -32,23 +32,24 @@ impl Sign {
 }
 
 mod sealed {
-    /// Integers that fill their bytes and may have any bits: registers are loaded from them.
+    /// An integer type with no padding and no invalid bit patterns, so SIMD registers can be loaded from it.
     pub trait Plain: Copy {}
     impl Plain for i32 {}
     impl Plain for i64 {}
 }
 
-/// An integer that wraps around, to which a stream is added as little-endian words.
+/// An integer type to which a key stream is added as little-endian words, with wrapping arithmetic.
 pub trait Word: sealed::Plain {
-    /// Adds the stream of a key to integers, of which the first takes the stream's word number `at`, or takes it off.
+    /// Adds the key stream of `key` to `words`, or subtracts it, starting at word `at` of the stream.
     fn apply(key: &[u8; 32], at: u64, words: &mut [Self], sign: Sign);
-    /// Adds a piece of a stream, or takes it off.
+    /// Adds the key stream bytes in `stream` to `words`, or subtracts them.
     fn combine(words: &mut [Self], stream: &[u8], sign: Sign);
 }
 
 macro_rules! words {
     ($($word:ty),+) => {$(
-        // Not for any word: whoever calls this would have to compile it.
+        // Implemented per type, because a generic implementation would be compiled again in every calling
+        // crate.
         impl Word for $word {
             fn apply(key: &[u8; 32], at: u64, words: &mut [Self], sign: Sign) {
                 apply(key, at, words, sign);
@@ -76,13 +77,13 @@ fn apply<W: Word>(key: &[u8; 32], at: u64, words: &mut [W], sign: Sign) {
     plain(key, at_rest + done as u64, &mut rest[done..], sign);
 }
 
-/// Adds or subtracts the key stream with the plain cipher.
+/// Adds or subtracts the key stream with the portable implementation.
 fn plain<W: Word>(key: &[u8; 32], at: u64, words: &mut [W], sign: Sign) {
     if words.is_empty() {
         return;
     }
     let mut stream = ChaCha20Rng::from_seed(*key);
-    // The cipher counts words of 32 bits.
+    // The cipher's position is in 32-bit words.
     stream.set_word_pos(u128::from(at) * (size_of::<W>() as u128 / 4));
     let mut piece = [0; PIECE];
     for words in words.chunks_mut(PIECE / size_of::<W>()) {

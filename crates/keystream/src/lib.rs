@@ -1,8 +1,9 @@
-//! Key streams of ChaCha20 (RFC 8439): 32 blocks at a time where the machine has registers for eight or sixteen of its
-//! words, and the same bytes from `rand_chacha` on every other machine.
+//! Fast ChaCha20 key streams (RFC 8439). With AVX2 or AVX-512, 32 blocks are generated at a time. Other
+//! processors get identical bytes from `rand_chacha`.
 //!
-//! A round with noise or masks takes gigabytes of them. `privacy` draws noise from [`Wide`] and [`Columns`]; `masks`
-//! adds whole streams to vectors with [`Word::apply`], and neither crate knows the other.
+//! A round with noise or masks consumes gigabytes of key stream. The `privacy` crate samples noise from
+//! [`Wide`] and [`Columns`], and the `masks` crate adds whole streams to vectors with [`Word::apply`].
+//! Neither crate depends on the other.
 
 mod apply;
 mod wide;

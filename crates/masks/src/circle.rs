@@ -1,9 +1,10 @@
-//! The circle of a round: who is in it, with which keys, and what follows from that.
+//! The masking group of a round: its members, their keys, and the parameters derived from them.
 //!
-//! Everybody computes it from the same facts, and its digest goes into every mask, seal and vote. A coordinator that
-//! tells two workers different members, numbers or models has workers whose masks do not cancel: it learns nothing.
-//! For that reason the model that everybody was told to train on is one of the facts: by a model of its own one
-//! worker's update could be read out of a perfect sum (Pasquini, Francati and Ateniese, CCS 2022).
+//! Every party computes the group from the same inputs, and the group ID is an input to every mask,
+//! ciphertext and vote. If the coordinator sends two workers different members, parameters or models, their
+//! masks do not cancel and it learns nothing. The model is one of the inputs because a coordinator that gave
+//! one worker a different model could extract that worker's update from a correct sum (Pasquini, Francati and
+//! Ateniese, CCS 2022).
 
 use crate::{
     Digest, Introduction, Objection, Sizes, Width,
@@ -12,13 +13,15 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Public random bytes of an upload, by which of two uploads of one worker only one can be opened.
+/// A public random value that identifies one upload. If a worker uploads twice, the salt ensures that only
+/// one of the uploads can be unmasked.
 pub type Salt = [u8; 16];
 
-/// Vectors that everybody was told to train on: length and digest by name.
+/// The length and digest of each vector in an assignment, by name.
 pub type Vectors<'a> = BTreeMap<&'a str, (u64, Digest)>;
 
-/// Digest of a task: the specification byte for byte, the learning rate, the norm to clip to, all vectors.
+/// Returns the task digest, which covers the exact bytes of the run specification, the learning rate, the
+/// clipping norm and all vectors.
 pub fn task(spec: &str, lr: f32, clip_norm: Option<f64>, vectors: &Vectors<'_>) -> Digest {
     let told = Facts::default().text(spec).bytes(&lr.to_le_bytes());
     let told = told.bytes(&clip_norm.unwrap_or(0.0).to_le_bytes());
@@ -28,25 +31,27 @@ pub fn task(spec: &str, lr: f32, clip_norm: Option<f64>, vectors: &Vectors<'_>) 
     derive("task", vectors.iter().fold(told, add).as_bytes())
 }
 
-/// Facts of a round, the same for all its members.
+/// Public parameters of a round, identical for all members of its masking group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Terms {
     /// Identifier of the run.
     pub run: String,
-    /// Number of the round.
+    /// The round number.
     pub round: u64,
     /// Digest of the [`task`].
     pub task: Digest,
-    /// Width of the integers that are summed up.
+    /// Bit width of the summed integers.
     pub width: Width,
-    /// Number of these integers.
+    /// Number of integers in an update.
     pub length: u64,
-    /// Fewest updates that the run sums up; a circle may ask for more.
+    /// Minimum number of updates in a sum, according to the run file. The group size may require more.
     pub min_updates: usize,
 }
 
-/// The members of a round and all that follows from them. An *index* is a member's place by name, a *number* a
-/// helper's place among the helpers by index.
+/// The masking group of a round: its members, neighbour graph and helper committee.
+///
+/// A member's *index* is its position when members are sorted by name. A helper's *number* is its position
+/// when helpers are sorted by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Circle {
     terms: Terms,
@@ -54,22 +59,24 @@ pub struct Circle {
     sizes: Sizes,
     least: usize,
     id: Digest,
-    /// Indices in the order in which they stand on the ring; empty where everybody masks with everybody.
+    /// Member indices in ring order. Empty if the neighbour graph is complete.
     order: Vec<usize>,
-    /// Place on the ring of each index.
+    /// Ring position of each member, by index.
     places: Vec<usize>,
-    /// Index of each helper.
+    /// Member index of each helper, by helper number.
     helping: Vec<usize>,
 }
 
 impl Circle {
-    /// The circle of these members, unless a worker must refuse it, whoever it is.
+    /// Builds the group of `members`. Fails if the list is invalid for every worker, regardless of site
+    /// policy.
     pub fn new(terms: Terms, members: Vec<Introduction>) -> Result<Self, Objection> {
         let sizes = Sizes::of(members.len()).ok_or(Objection::Size { members: members.len() })?;
         Self::with_sizes(terms, members, sizes)
     }
 
-    /// A circle of other sizes, to study them. Whoever takes sizes from a coordinator is not protected from it.
+    /// Builds a group with non-standard sizes, for experiments. Never take `sizes` from a coordinator,
+    /// because the security of the protocol depends on them.
     pub fn with_sizes(terms: Terms, members: Vec<Introduction>, sizes: Sizes) -> Result<Self, Objection> {
         check(&terms.run, &members)?;
         let n = members.len();
@@ -90,47 +97,47 @@ impl Circle {
         Ok(Self { terms, members, sizes, least, id, order, places, helping })
     }
 
-    /// Facts of the round.
+    /// Returns the public parameters of the round.
     pub fn terms(&self) -> &Terms {
         &self.terms
     }
 
-    /// Members by index.
+    /// Returns the members, by index.
     pub fn members(&self) -> &[Introduction] {
         &self.members
     }
 
-    /// Name of a member, for people.
+    /// Returns a member's name, for use in messages.
     pub fn name(&self, index: usize) -> &str {
         self.members.get(index).map_or("nobody", |member| member.worker.as_str())
     }
 
-    /// Index of a worker.
+    /// Returns the index of the member named `worker`.
     pub fn index(&self, worker: &str) -> Option<usize> {
         self.members.binary_search_by(|member| member.worker.as_str().cmp(worker)).ok()
     }
 
-    /// Neighbours and helpers.
+    /// Returns the numbers of neighbours and helpers.
     pub fn sizes(&self) -> &Sizes {
         &self.sizes
     }
 
-    /// Fewest updates that are summed up.
+    /// Returns the minimum number of updates in a sum.
     pub fn least(&self) -> usize {
         self.least
     }
 
-    /// Digest of all this.
+    /// Returns the group ID, a digest of the round parameters, the sizes and the members' keys.
     pub fn id(&self) -> &Digest {
         &self.id
     }
 
-    /// Index of each helper, by number.
+    /// Returns the member index of each helper, by helper number.
     pub fn helping(&self) -> &[usize] {
         &self.helping
     }
 
-    /// Members that a member has masks with, in ascending order.
+    /// Returns the members with which member `index` shares pairwise masks, in ascending order.
     pub fn neighbours(&self, index: usize) -> Vec<usize> {
         let n = self.members.len();
         if self.order.is_empty() {
@@ -141,7 +148,7 @@ impl Circle {
         around
     }
 
-    /// Neighbours on a ring, in no order.
+    /// Returns a member's neighbours on the ring, unsorted.
     fn beside(&self, index: usize) -> impl Iterator<Item = usize> {
         let n = self.order.len();
         let at = self.places[index];
@@ -150,7 +157,7 @@ impl Circle {
         (1..=self.sizes.degree / 2).flat_map(both)
     }
 
-    /// Place of a neighbour among those of a member, by index.
+    /// Returns the position of `neighbour` in the sorted neighbour list of member `index`.
     pub(crate) fn rank(&self, index: usize, neighbour: usize) -> usize {
         if self.order.is_empty() {
             neighbour - usize::from(neighbour > index)
@@ -159,15 +166,16 @@ impl Circle {
         }
     }
 
-    /// Name of a set of updates: who is in, and with which upload. A seal opens with its own salt only, so that a
-    /// set never stands for two uploads of one worker.
+    /// Returns the ID of a survivor set, which covers its members and the salt of each one's upload. A
+    /// ciphertext decrypts only with its own salt, so one ID never refers to two uploads from the same
+    /// worker.
     pub fn closing(&self, salts: &BTreeMap<usize, Salt>) -> Digest {
         let set = Facts::default().bytes(&self.id);
         let add = |set: Facts, (index, salt): (&usize, &Salt)| set.u32(*index as u32).bytes(salt);
         derive("closing", salts.iter().fold(set, add).as_bytes())
     }
 
-    /// Why nobody may help to open this set.
+    /// Checks that `set` is admissible, which helpers require before they vote or release shares.
     pub fn check_set(&self, set: &BTreeSet<usize>) -> Result<(), Objection> {
         if let Some(index) = set.iter().find(|index| **index >= self.members.len()) {
             return Err(Objection::NoMember { index: *index });
@@ -180,7 +188,7 @@ impl Circle {
         }
         for index in set {
             let there = self.beside(*index).filter(|other| set.contains(other)).count();
-            // Whoever cuts the ring leaves somebody with hardly more than half of the neighbours.
+            // Cutting the ring would leave some member with little more than half of its neighbours.
             if 4 * there < 3 * self.sizes.degree {
                 let worker = self.name(*index).into();
                 let degree = self.sizes.degree;
@@ -190,9 +198,11 @@ impl Circle {
         Ok(())
     }
 
-    /// Secrets that must be known to take the masks off the sum of a set, in the order in which helpers give their
-    /// shares: what protects each update alone, then each mask with a neighbour that is not in the set. Never both
-    /// for one update.
+    /// Lists the seeds needed to unmask the sum of `set`, in the order in which helpers send their shares.
+    ///
+    /// The self-mask seeds of the set's members come first, then their pairwise seeds with neighbours outside
+    /// the set. A pairwise seed between two members of the set is never included, so no individual update is
+    /// exposed.
     pub fn wanted(&self, set: &BTreeSet<usize>) -> Vec<Secret> {
         let own = set.iter().map(|index| Secret { of: *index, with: None });
         let absent = set.iter().flat_map(|index| {
@@ -203,12 +213,12 @@ impl Circle {
     }
 }
 
-/// Secret from which a mask follows.
+/// Identifies the seed of one mask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Secret {
-    /// Index of the member on whose update the mask lies.
+    /// Index of the member whose update carries the mask.
     pub of: usize,
-    /// The neighbour that has the same mask; `None`: the member's own.
+    /// The neighbour that shares this pairwise mask, or `None` for the self mask.
     pub with: Option<usize>,
 }
 

@@ -1,116 +1,120 @@
-//! The coordinator's phase between the last upload and the commit: votes for one set of updates, then shares.
+//! The coordinator's unmasking phase, between the last upload and the commit. It collects helpers' votes for
+//! one survivor set, and then their shares.
 //!
 //! ```text
-//! set, masked sum, salts, tags, seals durable ──▶ Voting ──threshold of votes──▶ Revealing ──shares fit──▶ Unmask
-//!                                                    └────── too few helpers are left, or three deadlines ──▶ Void
+//! set, masked sum, salts, tags, ciphertexts stored ──▶ Voting ──threshold of votes──▶ Revealing ──valid shares──▶ Unmask
+//!                                                        └────── too few helpers remain, or three deadlines ──▶ Void
 //! ```
 //!
-//! Pure: `handle(event) -> actions`. There is one set a round, and no second one once a helper was asked: the
-//! difference of two sums is somebody's update. Helpers see to that; a coordinator that tried would only lose the round.
-//! A round that cannot be finished is void: it is committed without a change, and the next number follows.
+//! This is a pure state machine: `handle(event) -> actions`. Once a helper has been asked to vote, the round
+//! cannot switch to another set, because the difference of two sums would reveal an update. The helpers
+//! enforce this, so a coordinator that tried would only lose the round. A round that cannot finish is *void*:
+//! it is committed without changing the model, and the next round starts.
 //!
-//! Votes and shares are not durable. After a restart a new value asks for them again, and helpers answer alike.
+//! Votes and shares are not persisted. After a restart, the coordinator requests them again and gets the same
+//! replies.
 
 use crate::{
     Circle, Digest, Masks, Objection, Receipt, Signature, keys::is_vote, sealed::read_shares, unmask::unmask,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Deadlines after which a round is void.
+/// Number of expired deadlines after which a round is void.
 const DEADLINES: u32 = 3;
 
-/// News of a helper, by its number.
+/// An input to the unmasking phase. Helpers are identified by helper number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// It is connected, and knows the circle.
+    /// The helper is connected and has received the masking group.
     Joined(usize),
-    /// It has voted.
+    /// The helper voted for the survivor set.
     Voted {
         /// Number of the helper.
         helper: usize,
-        /// Signature of the set's name.
+        /// The helper's signature of the survivor set ID.
         signature: Signature,
     },
-    /// It does not help.
+    /// The helper refused to vote or to release shares.
     Objected {
         /// Number of the helper.
         helper: usize,
     },
-    /// It has given its shares.
+    /// The helper released its shares.
     Revealed {
         /// Number of the helper.
         helper: usize,
-        /// Bytes as they came.
+        /// The shares as received, not yet validated.
         shares: Vec<u8>,
     },
-    /// The time for the helpers' answers is over.
+    /// The deadline for the helpers' replies expired.
     Deadline,
 }
 
-/// Steps of the coordinator, to be done in this order.
+/// An action for the coordinator. Actions must be performed in the order returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Ask a helper for its vote.
+    /// Request a helper's vote.
     AskVote(usize),
-    /// Ask a helper for its shares, with these votes.
+    /// Request a helper's shares, sending the votes as proof of a quorum.
     AskShares {
-        /// Its number.
+        /// Number of the helper.
         helper: usize,
-        /// Votes, as many as the threshold, by helper.
+        /// A threshold of votes, by helper number.
         votes: BTreeMap<usize, Signature>,
     },
-    /// Say which helpers are waited for, and how many of them are needed; wait for another deadline.
+    /// Report which helpers have not replied, and wait for another deadline.
     Wait {
-        /// Their numbers.
+        /// Numbers of the helpers that have not replied.
         missing: BTreeSet<usize>,
-        /// Fewest that must answer.
+        /// Minimum number of further replies needed.
         needed: usize,
     },
-    /// Name a helper that gave wrong shares or a wrong vote.
+    /// Report a helper that sent an invalid vote or invalid shares.
     Blame(usize),
-    /// Apply these masks to the stored sum, which is the sum of the updates then.
+    /// Apply these masks to the stored masked sum to obtain the sum of the updates.
     Unmask(Masks),
-    /// Commit the round without a change.
+    /// Commit the round without changing the model.
     Void(Void),
 }
 
 /// Why a round is void.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Void {
-    /// Too few helpers answered in time, or too many objected.
+    /// Too few helpers replied in time, or too many refused.
     Helpers {
-        /// Those that answered.
+        /// Number of helpers that replied or could still reply.
         there: usize,
-        /// Those that it takes.
+        /// Number of helpers required.
         needed: usize,
     },
-    /// A member has sealed shares that do not fit its masks; it should not be in the next circle.
+    /// A member uploaded shares that do not match its masks. It should be excluded from the next group.
     Shares {
         /// Index of the member.
         member: usize,
     },
 }
 
-/// A set of updates that is being opened.
+/// The coordinator's state machine for unmasking the sum of one survivor set.
 #[derive(Debug, Clone)]
 pub struct Closing {
     circle: Circle,
     receipts: BTreeMap<usize, Receipt>,
     name: Digest,
-    /// Number of secrets of which helpers give their shares.
+    /// Number of shares expected from each helper.
     wanted: usize,
     votes: BTreeMap<usize, Signature>,
     shares: BTreeMap<usize, Vec<u8>>,
-    /// Helpers that have objected since they joined.
+    /// Helpers that have refused since they last connected.
     refused: BTreeSet<usize>,
-    /// Member on whose update a secret lies that the shares do not give.
+    /// A member with a seed that the shares received so far fail to reconstruct.
     misfit: Option<usize>,
     deadlines: u32,
     is_over: bool,
 }
 
 impl Closing {
-    /// Begins with a set that is durable, or goes on with it; refuses one that no helper would vote for.
+    /// Starts or resumes unmasking a survivor set, which the caller must already have persisted. Fails if the
+    /// set is not admissible.
     pub fn new(circle: Circle, receipts: BTreeMap<usize, Receipt>) -> Result<Self, Objection> {
         let set = receipts.keys().copied().collect();
         circle.check_set(&set)?;
@@ -131,12 +135,12 @@ impl Closing {
         })
     }
 
-    /// The circle whose updates these are.
+    /// Returns the round's masking group.
     pub fn circle(&self) -> &Circle {
         &self.circle
     }
 
-    /// Reacts to an event.
+    /// Processes an event and returns the actions to perform.
     pub fn handle(&mut self, event: Event) -> Vec<Action> {
         let mut out = Vec::new();
         if self.is_over {
@@ -163,7 +167,7 @@ impl Closing {
         self.votes.len() >= self.threshold()
     }
 
-    /// Asks a helper for what it has not given.
+    /// Requests a helper's vote or shares, whichever is outstanding.
     fn ask(&self, helper: usize, out: &mut Vec<Action>) {
         if !self.votes.contains_key(&helper) {
             out.push(Action::AskVote(helper));
@@ -177,7 +181,7 @@ impl Closing {
     fn voted(&mut self, helper: usize, signature: Signature, out: &mut Vec<Action>) {
         let Some(index) = self.circle.helping().get(helper) else { return };
         if !is_vote(&self.circle.members()[*index].vouching_key, &self.name, &signature) {
-            // Sent on, it would make all others refuse.
+            // Forwarding an invalid vote would make every other helper refuse.
             out.push(Action::Blame(helper));
             return self.objected(helper, out);
         }
@@ -229,7 +233,8 @@ impl Closing {
         }
     }
 
-    /// Ends a round whose shares do not fit, unless one more helper may show who is wrong.
+    /// Voids a round whose shares are inconsistent, unless another helper's reply could still identify the
+    /// faulty one.
     fn give_up_on_misfit(&mut self, out: &mut Vec<Action>) {
         let is_last = self.shares.len() + self.refused.len() == self.circle.helping().len();
         if let Some(member) = self.misfit.filter(|_| is_last && !self.is_over) {
@@ -248,7 +253,7 @@ impl Closing {
         out.push(Action::Wait { missing, needed });
     }
 
-    /// Helpers that have not given what is asked for, and how many of them it takes.
+    /// Returns the helpers whose replies are outstanding, and how many more replies are needed.
     pub fn missing(&self) -> (BTreeSet<usize>, usize) {
         let there = if self.is_revealing() { self.shares.len() } else { self.votes.len() };
         let answered = |helper: &usize| {

@@ -1,37 +1,39 @@
-//! Every key, seed and name of the protocol is a BLAKE3 digest with a purpose of its own, so that none can stand in
-//! for another. Numbers are little endian, and a text has its length before it: two different facts never give the
-//! same bytes.
+//! Domain-separated hashing. Every key, seed and ID in the protocol is a BLAKE3 digest with its own label, so
+//! one cannot be substituted for another.
+//!
+//! Integers are little endian and strings are length-prefixed, so different inputs never have the same
+//! encoding.
 
-/// A digest, a key or a seed.
+/// A 32-byte digest, key or seed.
 pub type Digest = [u8; 32];
 
-/// Prefix of all that is hashed with a purpose or signed: a later version of the protocol has another one.
+/// Domain separation prefix for key derivation and signatures. A new protocol version must change it.
 pub(crate) const CONTEXT: &str = "starling secure aggregation v1 ";
 
-/// Digest of `material` in key derivation mode.
+/// Derives a key from `material` with BLAKE3's key derivation mode (`KDF` in the specification).
 pub(crate) fn derive(purpose: &str, material: &[u8]) -> Digest {
     blake3::Hasher::new_derive_key(&format!("{CONTEXT}{purpose}")).update(material).finalize().into()
 }
 
-/// Bytes that whoever lacks `key` cannot tell from random ones.
+/// Returns `N` pseudorandom bytes from BLAKE3's keyed mode (`PRF` in the specification).
 pub(crate) fn keyed<const N: usize>(key: &Digest, purpose: &str, message: &[u8]) -> [u8; N] {
     let mut out = [0; N];
     fill_keyed(key, purpose, message, &mut out);
     out
 }
 
-/// The same for any length; a shorter answer is the beginning of a longer one.
+/// Fills `out` with PRF output of any length. A shorter output is a prefix of a longer one.
 pub(crate) fn fill_keyed(key: &Digest, purpose: &str, message: &[u8], out: &mut [u8]) {
     let mut hasher = blake3::Hasher::new_keyed(key);
     hasher.update(purpose.as_bytes()).update(&[0]).update(message).finalize_xof().fill(out);
 }
 
-/// Facts one after the other, to be hashed or signed.
+/// Builds the byte string that is hashed or signed.
 #[derive(Debug, Default)]
 pub(crate) struct Facts(Vec<u8>);
 
 impl Facts {
-    /// Facts to be signed: what a signature is for stands in front.
+    /// Starts a message to be signed, prefixed with the protocol context and `purpose`.
     pub(crate) fn signed(purpose: &str) -> Self {
         Self::default().bytes(CONTEXT.as_bytes()).bytes(purpose.as_bytes()).bytes(&[0])
     }

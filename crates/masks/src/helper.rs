@@ -1,9 +1,10 @@
-//! Shares that a helper gives for a set: those of every update's own mask, and of the masks that lie between an
-//! update of the set and somebody who is absent.
+//! Release of shares by a helper. For a survivor set, it releases its shares of each survivor's self mask and
+//! of the pairwise masks between survivors and dropouts.
 //!
-//! It believes nobody. The name of the set follows from the salts that are about to be used, and must be the one that
-//! this helper has voted for last; as many helpers as the threshold must have signed that name. Shares alone would not
-//! do: told different sets, 5 honest helpers of 7 would, with 2 others, open a single update.
+//! The helper does not trust the coordinator. It recomputes the set ID from the salts in the request, and
+//! requires that ID to match its own last vote and to be signed by a threshold of helpers. Secret sharing
+//! alone is not enough: by sending different sets to 5 honest helpers out of 7, a coordinator with 2
+//! colluders could unmask a single update.
 
 use crate::{
     Circle, Digest, Objection,
@@ -13,19 +14,19 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A coordinator's wish to open a set.
+/// The coordinator's request for a helper's shares.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opening {
-    /// Indices of the members that are in.
+    /// Indices of the members in the survivor set.
     pub set: BTreeSet<usize>,
-    /// Votes by helper's number: each helper counts once.
+    /// Votes by helper number, so each helper counts once.
     pub votes: BTreeMap<usize, Signature>,
-    /// Parts of the updates that were sealed for this helper: see [`crate::bundle`].
+    /// The shares that the survivors encrypted for this helper. See [`crate::bundle`].
     pub sealed: Vec<u8>,
 }
 
-/// Shares of this helper, in the order of [`Circle::wanted`]. `voted`: the set of its last vote; `secret`: that of its
-/// own upload.
+/// Validates the request and returns this helper's shares, in the order of [`Circle::wanted`]. `voted` is the
+/// set ID of the helper's last vote, and `secret` is the secret of its own upload.
 pub(crate) fn reveal(
     seat: &Seat<'_>,
     opening: &Opening,
@@ -57,7 +58,7 @@ pub(crate) fn reveal(
     Ok(shares)
 }
 
-/// Shares of an update's masks with neighbours that are not in the set, and of no others.
+/// Decrypts an update's pairwise shares and returns only those for neighbours outside `set`.
 fn absent(keys: &SealKeys<'_>, update: &Bundled<'_>, set: &BTreeSet<usize>) -> Result<Vec<u8>, Objection> {
     let Some(sealed) = update.pairs else { return Ok(Vec::new()) };
     let shares = keys.open_pairs(sealed)?;
@@ -67,7 +68,8 @@ fn absent(keys: &SealKeys<'_>, update: &Bundled<'_>, set: &BTreeSet<usize>) -> R
     Ok(absent.flat_map(|(_, share)| *share).collect())
 }
 
-/// Every vote must be that of the helper under whose number it stands, and they must be enough.
+/// Checks that each vote is signed by the helper that it is attributed to, and that the votes reach the
+/// threshold.
 fn check_votes(
     circle: &Circle,
     closing: &Digest,

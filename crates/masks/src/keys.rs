@@ -1,10 +1,11 @@
-//! Keys of a worker, and how others know whose they are.
+//! Worker keys and the authenticated key exchange between workers.
 //!
-//! The coordinator can issue a certificate for any name, since it answers enrolments. Certificates therefore say who
-//! speaks to the coordinator, and masks rest on other things: on the *vouching key*, made once, by which a worker
-//! signs the *mask key* of each run; and on the *federation secret*, which the workers' owners share and the
-//! coordinator's operator does not know. It goes into every pair of keys, so that the masks of a worker that the
-//! coordinator invents do not cancel.
+//! The coordinator handles enrolment, so it can issue a certificate for any name. Certificates therefore only
+//! authenticate workers to the coordinator, and masking relies on two other things:
+//!
+//! * The *signing key* (`VouchingKey`) is created once. A worker uses it to sign its *mask key* for each run.
+//! * The *federation secret* is shared by the site owners and unknown to the coordinator's operator. It is an
+//!   input to every pairwise key, so the masks of a worker that the coordinator fabricates do not cancel.
 
 use crate::hash::{Digest, Facts, derive};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use x25519_dalek::{PublicKey, StaticSecret};
 
-/// X25519 key of one run. Erased at its end, it makes recorded uploads useless for whoever takes the disk later.
+/// A worker's X25519 key for one run. It is erased when the run ends, so that a later compromise of the disk
+/// does not reveal recorded uploads.
 #[derive(Clone)]
 pub struct MaskKey {
     secret: StaticSecret,
@@ -20,19 +22,19 @@ pub struct MaskKey {
 }
 
 impl MaskKey {
-    /// The key of 32 bytes, which the operating system has drawn.
+    /// Creates a key from 32 bytes, which must come from the operating system's random number generator.
     pub fn new(secret: Digest) -> Self {
         let secret = StaticSecret::from(secret);
         Self { public: PublicKey::from(&secret).to_bytes(), secret }
     }
 
-    /// Public half.
+    /// Returns the public key.
     pub fn public(&self) -> &Digest {
         &self.public
     }
 
-    /// Secret that this key and another one share in a run; `None` if that would be the same for every key, by
-    /// which anybody could read the masks.
+    /// Derives the pairwise key shared with the owner of `theirs`. Returns `None` if `theirs` is a low-order
+    /// point, which would make the Diffie-Hellman output predictable.
     pub fn pair(&self, theirs: &Digest, federation: &FederationSecret) -> Option<Digest> {
         let shared = self.secret.diffie_hellman(&PublicKey::from(*theirs));
         let smaller = self.public.min(*theirs);
@@ -43,21 +45,21 @@ impl MaskKey {
     }
 }
 
-/// Ed25519 key that a worker keeps for ever; others know it by its public half.
+/// A worker's long-term Ed25519 signing key. Other workers identify it by the public key.
 pub struct VouchingKey(Ed25519KeyPair);
 
 impl VouchingKey {
-    /// The key of 32 bytes, which the operating system has drawn.
+    /// Creates a key from 32 bytes, which must come from the operating system's random number generator.
     pub fn new(seed: &Digest) -> Self {
         Self(Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed"))
     }
 
-    /// Public half.
+    /// Returns the public key.
     pub fn public(&self) -> Digest {
         self.0.public_key().as_ref().try_into().expect("a public key has 32 bytes")
     }
 
-    /// Signs that a set of updates may be summed up.
+    /// Signs a survivor set ID, as a vote to unmask that set's sum.
     pub(crate) fn vote(&self, closing: &Digest) -> Signature {
         self.sign(&Facts::signed("vote").bytes(closing))
     }
@@ -67,10 +69,10 @@ impl VouchingKey {
     }
 }
 
-/// An Ed25519 signature: 64 bytes, or it is none.
+/// An Ed25519 signature. A valid one has 64 bytes.
 pub type Signature = Vec<u8>;
 
-/// Checks a helper's vote.
+/// Returns whether `signature` is a valid vote for the set ID `closing`.
 pub(crate) fn is_vote(vouching_key: &Digest, closing: &Digest, signature: &[u8]) -> bool {
     is_signed(vouching_key, &Facts::signed("vote").bytes(closing), signature)
 }
@@ -79,11 +81,11 @@ fn is_signed(vouching_key: &Digest, facts: &Facts, signature: &[u8]) -> bool {
     UnparsedPublicKey::new(&ED25519, vouching_key).verify(facts.as_bytes(), signature).is_ok()
 }
 
-/// 32 random bytes that all workers' owners share, and the coordinator's operator does not know.
+/// 32 random bytes that all site owners share and the coordinator's operator does not know.
 #[derive(Clone, PartialEq, Eq)]
 pub struct FederationSecret(pub Digest);
 
-/// How a worker introduces itself to the others of a run.
+/// A worker's key exchange message for one run: its name and signed public keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// Name of the worker.
@@ -92,12 +94,12 @@ pub struct Introduction {
     pub mask_key: Digest,
     /// Public Ed25519 key.
     pub vouching_key: Digest,
-    /// Signature of run, name and mask key by the vouching key.
+    /// The signing key's signature over the run ID, the worker name and the mask key.
     pub signature: Signature,
 }
 
 impl Introduction {
-    /// Introduces a worker.
+    /// Creates and signs a worker's key exchange message.
     pub fn new(run: &str, worker: &str, mask_key: &MaskKey, vouching_key: &VouchingKey) -> Self {
         let signature = vouching_key.sign(&introduced(run, worker, mask_key.public()));
         Self {
@@ -108,9 +110,8 @@ impl Introduction {
         }
     }
 
-    /// Whether whoever has the vouching key introduced this mask key, under this name, for this run; and whether the
-    /// mask key is one. With certain points all pairs of keys would be the same, and a member that has one would
-    /// make everybody decline.
+    /// Returns whether the signature is valid for this run, name and mask key, and the mask key is not a
+    /// low-order point. A member with a low-order point would make every other member decline the round.
     pub fn is_sound(&self, run: &str) -> bool {
         let anybody = StaticSecret::from([1; 32]);
         anybody.diffie_hellman(&PublicKey::from(self.mask_key)).was_contributory()
@@ -122,19 +123,19 @@ fn introduced(run: &str, worker: &str, mask_key: &Digest) -> Facts {
     Facts::signed("mask key").text(run).text(worker).bytes(mask_key)
 }
 
-/// A worker's keys in a run.
+/// A worker's name and secret keys for one run.
 pub struct Identity {
     /// Name of the worker.
     pub name: String,
-    /// Key of the run.
+    /// The X25519 key for this run.
     pub mask_key: MaskKey,
-    /// Key for all runs.
+    /// The long-term signing key.
     pub vouching_key: VouchingKey,
-    /// The owners' secret.
+    /// The secret shared by the site owners.
     pub federation: FederationSecret,
 }
 
-// None may end in a log.
+// These `Debug` implementations keep secrets out of logs.
 impl fmt::Debug for MaskKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("MaskKey(secret)")

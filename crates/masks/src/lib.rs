@@ -1,18 +1,19 @@
-//! Secure aggregation: a coordinator gets the sum of a round's updates and no single one.
+//! Secure aggregation: the coordinator learns the sum of a round's updates, but no individual update.
 //!
-//! Each worker adds masks to the integers of its update before it uploads it. Masks that two workers share cancel in the
-//! sum; a mask of its own keeps an update safe that arrives late. After the last upload, helpers among the workers give
-//! the coordinator what takes the remaining masks away, for one set of updates a round and never for a second. Keys
-//! are exchanged once a run, so that a worker still speaks once a round.
+//! Each worker encodes its update as integers and adds masks before uploading. Pairwise masks, which two
+//! workers share, cancel in the sum. A self mask protects an update that arrives late. After the last upload,
+//! a helper committee of workers releases the shares that remove the remaining masks, for exactly one
+//! survivor set per round. Keys are exchanged once per run, so a worker still uploads only once per round.
 //!
-//! The parts are known ones: masks of keys that last a run and helpers at the end (Ma et al., Flamingo, S&P 2023), a
-//! sparse graph of neighbours (Bell et al., CCS 2020), double masks (Bonawitz et al., CCS 2017). How they are put
-//! together, the vote and the rule that ¾ of the neighbours must be there, are new and have not been reviewed by a
-//! cryptographer. `docs/concepts/secure-aggregation.md` specifies the protocol, and a test compares it with this crate.
+//! The building blocks are published: per-run keys with a helper committee (Ma et al., Flamingo, S&P 2023), a
+//! sparse neighbour graph (Bell et al., CCS 2020) and double masking (Bonawitz et al., CCS 2017). Their
+//! combination, the vote and the requirement that ¾ of each member's neighbours survive are new, and no
+//! cryptographer has reviewed them. `docs/concepts/secure-aggregation.md` specifies the protocol, and a test
+//! compares that page with this crate.
 //!
-//! Pure: no file, clock, thread or message, and all randomness comes from the caller, who has it from the operating
-//! system. Reading order: [`Circle`] (who is in a round, and what follows), [`Participant`] (what a worker accepts,
-//! signs and opens), [`Closing`] (the coordinator's phase).
+//! The crate is pure: it uses no files, clocks, threads or network. The caller supplies all randomness from
+//! the operating system. Start with [`Circle`] (the masking group of a round), then read [`Participant`] (the
+//! worker's state machine) and [`Closing`] (the coordinator's unmasking phase).
 
 mod circle;
 pub mod closing;

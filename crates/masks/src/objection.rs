@@ -1,69 +1,74 @@
-//! Reasons for which a worker takes no part in a round, or does not help to open a sum. Each of them closes a way to
-//! a single update.
+//! Reasons why a worker declines a round or refuses to help unmask a sum. Each check prevents a way of
+//! exposing an individual update.
 
 use thiserror::Error;
 
-/// Why a worker says no.
+/// Why a worker refused a step of the secure aggregation protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Objection {
-    /// Nobody is hidden in a circle of one, and there is no row for more than 10,000.
+    /// The group size is unsupported. A group of one hides nothing, and the size table ends at 10,000.
     #[error("a secure round has 2 to 10,000 members, this one has {members}")]
     Size {
-        /// Members named.
+        /// Number of members in the group.
         members: usize,
     },
-    /// An index would not mean the same to everybody.
-    #[error("members must ascend by name, and `{worker}` does not")]
+    /// The members are not sorted by name, so workers could disagree about their indices.
+    #[error("members must be sorted by name, but `{worker}` is out of order")]
     Order {
-        /// The first that does not.
+        /// The first member that is out of order.
         worker: String,
     },
-    /// One member would count as two.
-    #[error("`{worker}` shows a key that another member has as well")]
+    /// Two members have the same key, so one worker would count twice.
+    #[error("`{worker}` has the same key as another member")]
     SameKey {
-        /// The second one.
+        /// The second member with that key.
         worker: String,
     },
-    /// Somebody else could have made up this key.
-    #[error("the mask key of `{worker}` is not signed for this run by its vouching key")]
+    /// A mask key is invalid or lacks a valid signature, so it could be forged.
+    #[error("the mask key of `{worker}` is not signed for this run by its signing key")]
     Unsigned {
-        /// Whose introduction it is.
+        /// The member that the key is attributed to.
         worker: String,
     },
-    /// The coordinator could mask and vote in this worker's name.
-    #[error("the members' list has other keys for `{worker}` than it has itself")]
+    /// The group lists the wrong keys for this worker, which would let the coordinator mask and vote in its
+    /// name.
+    #[error("the member list contains keys for `{worker}` that are not its own")]
     NotMyKeys {
-        /// This worker.
+        /// Name of this worker.
         worker: String,
     },
-    /// The coordinator may have invented it.
+    /// A member is not on the list of known workers. The coordinator may have fabricated it.
     #[error("`{worker}` is not among the known workers; once its owner has confirmed its key, add it there")]
     Stranger {
-        /// The unknown one.
+        /// Name of the unknown member.
         worker: String,
     },
-    /// Somebody else may go by that name.
-    #[error("`{worker}` shows another key than before; ask its owner whether it was set up anew")]
+    /// A member's signing key differs from the stored key. It may be an impostor.
+    #[error("the key of `{worker}` has changed; ask its owner whether the worker was reinstalled")]
     OtherKey {
-        /// Whose key it is.
+        /// The member whose key changed.
         worker: String,
     },
-    /// The owner wants to be hidden among more.
+    /// The group is smaller than the site owner's minimum.
     #[error(
         "{members} members and sums of at least {least} updates are too few: this worker's `secure.least` is {floor}"
     )]
     TooFew {
-        /// Members of the circle.
+        /// Number of members in the group.
         members: usize,
-        /// Fewest updates in its sum.
+        /// The group's minimum number of updates in a sum.
         least: usize,
-        /// Fewest that the owner allows.
+        /// The minimum that the site owner requires.
         floor: usize,
     },
-    /// The coordinator could sum up this worker's update twice, with different others.
-    #[error("this worker has uploaded for another circle of round {round} or for a later round")]
+    /// This worker has already uploaded for another group or a later round. The coordinator could otherwise
+    /// include its update in two different sums.
+    #[error(
+        "this worker has already uploaded for another masking group of round {round} or for a later \
+         round"
+    )]
     AnotherCircle {
-        /// Round that was asked for.
+        /// The requested round.
         round: u64,
     },
     /// In a group of three, one colluding member could help to unmask both uploads.
@@ -72,83 +77,88 @@ pub enum Objection {
          it takes part again in the next round"
     )]
     SecondUpload {
-        /// Round that was asked for.
+        /// The requested round.
         round: u64,
     },
-    /// An update of another model could be read out of the sum.
-    #[error("this worker has trained on something else than the circle of round {round} names")]
+    /// The group's task differs from this worker's assignment. An update trained on a different model could
+    /// be extracted from the sum.
+    #[error(
+        "the masking group of round {round} names a different task from the one that this worker \
+         trained on"
+    )]
     AnotherTask {
-        /// Round that was asked for.
+        /// The requested round.
         round: u64,
     },
-    /// The difference of two sums is somebody's update.
+    /// This worker has already voted for another set or in a later round. The difference of two sums could
+    /// reveal an update.
     #[error("this worker has voted for another set of round {round} or in a later round")]
     AnotherSet {
-        /// Round that was asked for.
+        /// The requested round.
         round: u64,
     },
-    /// The worker knows no circle of this round.
-    #[error("this worker was not told the members of round {round}")]
+    /// This worker has not received the round's masking group.
+    #[error("this worker has not received the members of round {round}")]
     NoCircle {
-        /// Round that was asked for.
+        /// The requested round.
         round: u64,
     },
-    /// Would count without being anybody.
+    /// The set contains an index outside the group, which would inflate its size.
     #[error("the set names member {index}, who does not exist")]
     NoMember {
-        /// Its index.
+        /// The invalid index.
         index: usize,
     },
-    /// Too few to hide among.
+    /// The set has too few updates to hide an individual one.
     #[error("{there} of at least {least} updates")]
     FewUpdates {
-        /// Updates in the set.
+        /// Number of updates in the set.
         there: usize,
-        /// Fewest that may be summed up.
+        /// Minimum number of updates in a sum.
         least: usize,
     },
-    /// Could be summed up with hardly anybody.
+    /// Too few of a member's neighbours are in the set, so its update could be isolated.
     #[error("`{worker}` has {there} of {degree} neighbours left, which is less than three quarters")]
     CutOff {
-        /// Whose neighbours are missing.
+        /// The member whose neighbours are missing.
         worker: String,
-        /// Neighbours in the set.
+        /// Number of its neighbours in the set.
         there: usize,
-        /// All its neighbours.
+        /// Total number of its neighbours.
         degree: usize,
     },
-    /// Shares are given for the set of the last vote only.
+    /// The set is not the one that this helper last voted for.
     #[error("this worker did not vote for this set of round {round}, or has voted since")]
     NotVoted {
-        /// Round that was asked for.
+        /// The requested round.
         round: u64,
     },
-    /// An honest majority has not seen this set.
+    /// Too few helpers voted for the set to rule out a second set.
     #[error("{there} of {threshold} votes")]
     FewVotes {
-        /// Good votes.
+        /// Number of valid votes.
         there: usize,
-        /// Votes that it takes.
+        /// Number of votes required.
         threshold: usize,
     },
-    /// A vote for something else, or of somebody else.
+    /// A vote is for another set or was signed with another key.
     #[error("the vote of `{worker}` is not for this set")]
     BadVote {
-        /// Whose vote it should be.
+        /// The helper that the vote is attributed to.
         worker: String,
     },
-    /// A seal belongs to another upload, or to another helper.
-    #[error("what `{worker}` sealed for this worker cannot be opened")]
+    /// Encrypted shares failed to decrypt. They belong to another upload or another helper.
+    #[error("the shares that `{worker}` encrypted for this worker cannot be decrypted")]
     Seal {
-        /// The member that sealed it.
+        /// The member that encrypted the shares.
         worker: String,
     },
-    /// Bytes of another length than the circle says.
+    /// A message does not have the length that the group's parameters require.
     #[error("{found} bytes instead of {expected}")]
     Length {
-        /// Length found.
+        /// Actual length, in bytes.
         found: usize,
-        /// Length that follows from the circle.
+        /// Expected length, in bytes.
         expected: usize,
     },
 }

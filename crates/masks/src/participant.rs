@@ -1,13 +1,17 @@
-//! A worker's part in the secure rounds of one run: what it accepts, what it signs, what it opens, and what must be
-//! durable before what.
+//! The worker's state machine for secure aggregation in one run. It decides which groups to accept, which
+//! sets to vote for and which shares to release.
 //!
-//! Pure: `handle(event) -> actions`, to be done in that order. [`Record`] is what a worker must not forget. It is on disk
-//! before anything leaves that follows from it, and stays there, whatever the coordinator says. That a round is closed
-//! may be a lie, told so that it can be summed up with different others. That the run is over may be one, too, or be true
-//! until the coordinator's folder is put back from an older copy that has the run under way: what binds a worker outlives
-//! its mask key. A worker that was itself restored from an older copy has forgotten its last vote and may vote twice; it
-//! counts among those who collude with the coordinator. Backups must therefore leave out the folder in which key and
-//! record lie.
+//! The machine is pure: `handle(event) -> actions`, and the actions must be performed in order. [`Record`] is
+//! the state that must survive a restart. It is persisted before any message that depends on it is sent, and
+//! no message from the coordinator erases its commitments:
+//!
+//! * The coordinator could falsely report that a round has closed, to sum the same update with different
+//!   members.
+//! * It could falsely report that the run has ended, or be restored from a backup in which the run is still
+//!   active. Commitments therefore outlive the mask key.
+//!
+//! A worker restored from a backup has forgotten its last vote and may vote twice, so it counts as a
+//! colluder. Backups must therefore exclude the directory that holds the key and the record.
 
 use crate::{
     Circle, Digest, Identity, Masked, Objection, Opening, Salt,
@@ -18,64 +22,67 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A circle or a set that binds a worker: it accepts no other in that round, and none in an earlier one.
+/// A worker's commitment to one masking group or survivor set. The worker accepts no other in that round, and
+/// none in an earlier round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commitment {
-    /// The round.
+    /// The round number.
     pub round: u64,
-    /// Digest of a circle, or of a set of updates.
+    /// ID of the masking group or survivor set.
     pub to: Digest,
 }
 
 impl Commitment {
-    /// Whether this binds a worker to something else.
+    /// Returns whether this commitment forbids `other`.
     fn excludes(&self, other: &Self) -> bool {
         self.round > other.round || (self.round == other.round && self.to != other.to)
     }
 }
 
-/// Facts that a worker must not forget, whatever becomes of the run.
+/// A worker's persistent protocol state. Its commitments are kept even after the run ends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Circle of the last upload.
+    /// The masking group of the last upload.
     pub uploaded: Option<Commitment>,
-    /// Secret of that upload, until its round is closed.
+    /// Secret of the last upload, kept until its round closes.
     pub secret: Option<UploadSecret>,
-    /// Set of the last vote.
+    /// The survivor set of the last vote.
     pub voted: Option<Commitment>,
 }
 
 impl Record {
-    /// The last round for which the worker has uploaded or voted: a coordinator whose store is older learns from it
-    /// which rounds are lost.
+    /// Returns the last round in which the worker uploaded or voted. A coordinator restored from a backup
+    /// uses it to find out which rounds it has lost.
     pub fn last(&self) -> Option<u64> {
         self.uploaded.iter().chain(&self.voted).map(|commitment| commitment.round).max()
     }
 
-    /// The commitments alone, as they stay when the mask key is erased.
+    /// Returns the record without the upload secret, as it is kept after the mask key is erased.
     #[must_use]
     pub fn without_secret(self) -> Self {
         Self { secret: None, ..self }
     }
 }
 
-/// Conditions of a worker's owner: who may be in a circle with it, and how many.
+/// The site owner's policy on the size and membership of masking groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// Fewest updates in a sum: two more than the workers that the owner fears.
+    /// Minimum number of updates in a sum: the number of colluders to tolerate, plus two.
     pub least: usize,
-    /// Vouching keys by name.
+    /// Public signing keys of known workers, by name.
     pub keys: BTreeMap<String, Digest>,
-    /// Whether nobody else may take part. Without that, a worker remembers the key that it sees first under a name.
+    /// Whether only workers in `keys` are accepted. Otherwise new names are trusted on first use.
     pub is_closed: bool,
 }
 
 impl Owner {
-    /// Refuses a circle that does not hide this worker well enough; gives the members that it meets for the first time.
+    /// Checks the group against the policy. Returns the signing keys of members that this worker has not seen
+    /// before.
     fn check(&self, circle: &Circle, me: usize) -> Result<BTreeMap<String, Digest>, Objection> {
         let members = circle.members().len();
         let floor = self.least.max(2);
-        // Fewer could not bear that many on the coordinator's side; three of three is the smallest that hides anybody.
+        // A smaller group could not tolerate that many colluders. As an exception, three members tolerate
+        // one.
         let smallest = if members > crate::sizes::COMPLETE_MAX { 10 * (floor - 2) } else { 3 * floor - 5 };
         if circle.least() < floor || (members < smallest && (members, floor) != (3, 3)) {
             return Err(Objection::TooFew { members, least: circle.least(), floor });
@@ -96,81 +103,81 @@ impl Owner {
     }
 }
 
-/// News for a worker: a message of the coordinator, or a step of its own that is done.
+/// An input to the worker's state machine: a coordinator message or the completion of local training.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// The members of a round, which the worker has put together to a circle itself.
+    /// The masking group of a round, which the worker has built from the coordinator's member list.
     Members(Box<Circle>),
-    /// An update for that round is ready; the secret was drawn for it from the operating system.
+    /// Local training finished, and the update is ready to be masked.
     Trained {
         /// Round of the update.
         round: u64,
-        /// Digest of what the worker has trained on: see [`crate::task`].
+        /// Digest of the task that the worker trained on. See [`crate::task`].
         task: Digest,
-        /// Never one that was used before.
+        /// A fresh secret from the operating system. It must never be reused.
         secret: UploadSecret,
     },
-    /// The coordinator asks for a vote.
+    /// The coordinator requests a vote.
     Close {
-        /// Round that is to be closed.
+        /// The round to vote in.
         round: u64,
-        /// Salts of the updates that are to be summed up, by index.
+        /// Salts of the uploads in the survivor set, by member index.
         salts: BTreeMap<usize, Salt>,
     },
-    /// The coordinator asks for shares.
+    /// The coordinator requests shares.
     Open {
-        /// Round that is to be opened.
+        /// The round to unmask.
         round: u64,
-        /// Set, votes and seals.
+        /// The survivor set, the votes and the encrypted shares.
         opening: Opening,
     },
-    /// The coordinator says that the round is over.
+    /// The coordinator reports that a round has closed.
     RoundClosed {
-        /// That round.
+        /// The closed round.
         round: u64,
     },
     /// The run has ended.
     RunOver,
 }
 
-/// Steps of a worker, in this order: the next only when the one before is done.
+/// An action for the worker. Each action must complete before the next one starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Remember these workers' keys durably, and tell the owner of them.
+    /// Persist these workers' signing keys and report them to the site owner.
     Remember(BTreeMap<String, Digest>),
-    /// Make the record durable; together with the update, if it names a new secret.
+    /// Persist the record. If it contains a new secret, persist the update with it.
     Persist(Record),
-    /// Apply the masks to the stored update and upload it. Given anew after a restart, with the same bytes.
+    /// Mask the stored update and upload it. After a restart, this action is repeated with identical bytes.
     Upload {
         /// Round of the update.
         round: u64,
-        /// Masks and seals.
+        /// The masks and the encrypted shares.
         masked: Box<Masked>,
     },
-    /// Take no part in a round.
+    /// Decline to take part in a round.
     Decline {
-        /// That round.
+        /// The declined round.
         round: u64,
-        /// Why.
+        /// The reason for declining.
         objection: Objection,
     },
-    /// Vote for the set.
+    /// Send a vote for the survivor set.
     Vote {
-        /// Its round.
+        /// Round of the survivor set.
         round: u64,
-        /// Signature of the set's name.
+        /// Signature of the survivor set ID.
         signature: Signature,
     },
-    /// Do not help with the set.
+    /// Refuse to vote or to release shares.
     Object {
-        /// Its round.
+        /// Round of the survivor set.
         round: u64,
-        /// Why.
+        /// The reason for refusing.
         objection: Objection,
     },
-    /// Give the shares for the set.
+    /// Send the shares for the survivor set.
     Reveal {
-        /// Its round.
+        /// Round of the survivor set.
         round: u64,
         /// Shares in the order of [`Circle::wanted`].
         shares: Vec<u8>,
@@ -179,30 +186,30 @@ pub enum Action {
     EraseKey,
 }
 
-/// A worker in the secure rounds of a run.
+/// A worker's secure aggregation state machine for one run.
 #[derive(Debug)]
 pub struct Participant {
     identity: Identity,
     owner: Owner,
     record: Record,
-    /// The circle that it has accepted last. It is told anew after a restart.
+    /// The most recently accepted masking group. The coordinator resends it after a restart.
     circle: Option<Circle>,
-    /// Whether the run has ended. A worker that takes part in it once more does so with a new mask key.
+    /// Whether the run has ended. To rejoin it, the worker needs a new mask key.
     is_over: bool,
 }
 
 impl Participant {
-    /// Begins, or goes on from what is on disk.
+    /// Creates the state machine from an empty record, or resumes from a persisted one.
     pub fn new(identity: Identity, owner: Owner, record: Record) -> Self {
         Self { identity, owner, record, circle: None, is_over: false }
     }
 
-    /// Facts that the worker must not forget.
+    /// Returns the state that must be persisted.
     pub fn record(&self) -> &Record {
         &self.record
     }
 
-    /// Reacts to an event.
+    /// Processes an event and returns the actions to perform.
     pub fn handle(&mut self, event: Event) -> Vec<Action> {
         if self.is_over {
             return Vec::new();
@@ -227,7 +234,7 @@ impl Participant {
                 }]
             }
             Event::RoundClosed { round } => {
-                // The commitments stay: this may be a lie.
+                // Keep the commitments, because the coordinator may be lying.
                 let is_last = self.record.uploaded.is_some_and(|uploaded| uploaded.round == round);
                 if !is_last || self.record.secret.take().is_none() {
                     return Vec::new();
@@ -251,7 +258,7 @@ impl Participant {
             return Err(Objection::AnotherCircle { round });
         }
         if self.record.secret.is_none() && self.has_used_only_upload(&circle) {
-            // It can neither repeat that upload nor make another, so it declines before it trains.
+            // The worker can neither repeat that upload nor make another, so it declines before training.
             return Err(Objection::SecondUpload { round });
         }
         let mut actions = Vec::new();
@@ -283,10 +290,11 @@ impl Participant {
         Ok(vec![Action::Persist(self.record.clone()), Action::Upload { round, masked }])
     }
 
-    /// Whether this is a group of three for which the worker has already uploaded.
+    /// Returns whether this is a group of three for which the worker has already uploaded.
     ///
-    /// The threshold of such a group is two, so one colluder can complete a different quorum with each honest member.
-    /// Both sets contain all three members, and they are harmless as long as they contain the same honest uploads.
+    /// The threshold of such a group is two, so one colluder can complete a different quorum with each honest
+    /// member. Both sets contain all three members, and they are harmless as long as they contain the same
+    /// honest uploads.
     fn has_used_only_upload(&self, circle: &Circle) -> bool {
         circle.members().len() == 3
             && self.record.uploaded.is_some_and(|uploaded| uploaded.to == *circle.id())
@@ -310,7 +318,7 @@ impl Participant {
         reveal(&seat, opening, voted.as_ref().map(|voted| &voted.to), self.record.secret.as_ref())
     }
 
-    /// The worker's place in the round's circle.
+    /// Returns this worker's membership in the masking group of `round`.
     fn seat(&self, round: u64) -> Result<Seat<'_>, Objection> {
         let circle = self.circle.as_ref().filter(|circle| circle.terms().round == round);
         Seat::find(circle.ok_or(Objection::NoCircle { round })?, &self.identity)

@@ -1,13 +1,15 @@
-//! Bytes behind a masked update, and what of them is passed on to a helper.
+//! The trailer that follows a masked update, and the parts of it that are forwarded to each helper. Sizes are
+//! in bytes, and k is the number of neighbours.
 //!
 //! ```text
-//! upload:     salt 16 │ tag of its own mask 16 │ tag of each neighbour's mask 16 │ for each helper: own 48 │ pairs 32k + 16
-//! to helpers: for each update of the set: salt 16 │ own 48 │ pairs 32k + 16, only if a neighbour is absent
-//! back:       a share of 32 bytes for each secret of `Circle::wanted`
+//! trailer:     salt 16 │ self-mask tag 16 │ for each neighbour: tag 16 │ for each helper: own 48 │ pairs 32k + 16
+//! to a helper: for each survivor: salt 16 │ own 48 │ pairs 32k + 16, only if a neighbour dropped out
+//! reply:       a 32-byte share for each seed in `Circle::wanted`
 //! ```
 //!
-//! Each helper's two parts are sealed separately (ChaCha20-Poly1305), with a key of its own each, so that the nonce can
-//! be 0. The salt of the upload goes into that key: what is opened belongs to the one upload that was voted for.
+//! `own` is the helper's share of the self-mask seed, and `pairs` holds its shares of the pairwise seeds.
+//! Each is encrypted with ChaCha20-Poly1305 under a separate single-use key, so the nonce can be zero. The
+//! keys depend on the upload's salt, which binds the decrypted shares to the upload that was voted for.
 
 use crate::{
     Circle, Digest, Objection, Salt,
@@ -20,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const SALT: usize = 16;
 const TAG: usize = 16;
 const SHARE: usize = 32;
-/// Bytes that a seal adds.
+/// Length of the AEAD authentication tag, in bytes.
 const SEAL: usize = 16;
 const OWN: usize = SHARE + SEAL;
 
@@ -28,21 +30,21 @@ fn pairs_length(circle: &Circle) -> usize {
     SHARE * circle.sizes().degree + SEAL
 }
 
-/// Shares of one helper: of an update's own mask, and of its masks with neighbours, by their index.
+/// One helper's shares of an update's self-mask seed and of its pairwise seeds, ordered by neighbour index.
 pub(crate) struct HelperShares {
     pub(crate) own: Vec<u8>,
     pub(crate) pairs: Vec<u8>,
 }
 
-/// Facts from which the keys of a helper's two seals follow.
+/// Inputs for deriving the two keys that encrypt one helper's shares.
 pub(crate) struct SealKeys<'a> {
     pub(crate) circle: &'a Circle,
-    /// Index of the member whose update it is.
+    /// Index of the member that uploads the update.
     pub(crate) from: usize,
-    /// Index of the helper.
+    /// Member index of the helper.
     pub(crate) to: usize,
     pub(crate) salt: &'a Salt,
-    /// Secret that the two share.
+    /// The pairwise key of the member and the helper.
     pub(crate) root: &'a Digest,
 }
 
@@ -53,7 +55,7 @@ impl SealKeys<'_> {
         LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("any 32 bytes are a key"))
     }
 
-    /// Appends both parts, sealed.
+    /// Encrypts both parts and appends them to `out`.
     pub(crate) fn seal(&self, parts: HelperShares, out: &mut Vec<u8>) {
         for (part, mut bytes) in [("seal own", parts.own), ("seal pairs", parts.pairs)] {
             let key = self.key(part);
@@ -63,12 +65,12 @@ impl SealKeys<'_> {
         }
     }
 
-    /// Opens what was sealed of an update's own mask.
+    /// Decrypts the share of the self-mask seed.
     pub(crate) fn open_own(&self, sealed: &[u8]) -> Result<Vec<u8>, Objection> {
         self.open("seal own", sealed)
     }
 
-    /// Opens what was sealed of its masks with neighbours.
+    /// Decrypts the shares of the pairwise seeds.
     pub(crate) fn open_pairs(&self, sealed: &[u8]) -> Result<Vec<u8>, Objection> {
         self.open("seal pairs", sealed)
     }
@@ -83,21 +85,22 @@ impl SealKeys<'_> {
     }
 }
 
-/// A key seals one message only.
+/// Returns the zero nonce, which is safe because each key encrypts only one message.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// Part of an upload that a coordinator keeps to compare and to check: nothing in it is secret.
+/// The public part of an upload's trailer, which the coordinator keeps to check masks and reconstructed
+/// seeds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// Salt, which tells this upload of the member from another one.
+    /// The salt, which distinguishes this upload from any other by the same member.
     pub salt: Salt,
-    /// Tag of the member's own mask, then of those with its neighbours, by index.
+    /// Tag of the self-mask seed, followed by the tags of the pairwise seeds in order of neighbour index.
     pub tags: Vec<[u8; 16]>,
 }
 
-/// The bytes behind a masked update, of the length that follows from the circle.
+/// The trailer of a masked update, with its length validated against the masking group.
 #[derive(Debug, Clone, Copy)]
 pub struct Sealed<'a> {
     bytes: &'a [u8],
@@ -105,13 +108,13 @@ pub struct Sealed<'a> {
 }
 
 impl<'a> Sealed<'a> {
-    /// Length of these bytes, the same for all members.
+    /// Returns the trailer length in bytes, which is the same for all members of the group.
     pub fn length(circle: &Circle) -> usize {
         let sizes = circle.sizes();
         SALT + TAG * (sizes.degree + 1) + sizes.helpers * (OWN + pairs_length(circle))
     }
 
-    /// Checks the length.
+    /// Wraps `bytes` after checking their length.
     pub fn read(circle: &Circle, bytes: &'a [u8]) -> Result<Self, Objection> {
         let found = bytes.len();
         let expected = Self::length(circle);
@@ -119,13 +122,13 @@ impl<'a> Sealed<'a> {
         if found == expected { Ok(sealed) } else { Err(Objection::Length { found, expected }) }
     }
 
-    /// Salt and tags.
+    /// Returns the salt and the tags.
     pub fn receipt(&self) -> Receipt {
         let (salt, rest) = self.bytes.split_first_chunk::<SALT>().expect("the length was checked");
         Receipt { salt: *salt, tags: rest.as_chunks::<TAG>().0[..=self.degree].to_vec() }
     }
 
-    /// Both parts that were sealed for the helper with that number.
+    /// Returns the two ciphertexts addressed to helper number `helper`.
     fn parts(&self, helper: usize) -> (&'a [u8], &'a [u8]) {
         let length = OWN + SHARE * self.degree + SEAL;
         let at = SALT + TAG * (self.degree + 1) + helper * length;
@@ -133,7 +136,8 @@ impl<'a> Sealed<'a> {
     }
 }
 
-/// Bytes from which a helper gives its shares for a set: of each update the salt and the parts sealed for it.
+/// Collects the data that a helper needs to release its shares: each survivor's salt and its ciphertexts for
+/// that helper.
 pub fn bundle(circle: &Circle, helper: usize, set: &BTreeMap<usize, Sealed<'_>>) -> Vec<u8> {
     let members = set.keys().copied().collect();
     let mut out = Vec::new();
@@ -152,15 +156,15 @@ fn lacks_neighbours(circle: &Circle, index: usize, set: &BTreeSet<usize>) -> boo
     circle.neighbours(index).iter().any(|other| !set.contains(other))
 }
 
-/// One update in a [`bundle`].
+/// One survivor's entry in a [`bundle`].
 pub(crate) struct Bundled<'a> {
     pub(crate) salt: Salt,
     pub(crate) own: &'a [u8],
-    /// Only if a neighbour is absent.
+    /// Encrypted pairwise shares. Present only if a neighbour dropped out.
     pub(crate) pairs: Option<&'a [u8]>,
 }
 
-/// Takes a bundle apart, whose set is known and has been checked.
+/// Splits a bundle into its entries. The caller must already have validated `set`.
 pub(crate) fn unbundle<'a>(
     circle: &Circle,
     set: &BTreeSet<usize>,
@@ -190,7 +194,7 @@ pub(crate) fn unbundle<'a>(
     Ok(set.iter().zip(lengths).map(next).collect())
 }
 
-/// Shares of a helper, one for each wanted secret.
+/// Splits a helper's reply into `wanted` shares, checking its length.
 pub(crate) fn read_shares(bytes: &[u8], wanted: usize) -> Result<&[Digest], Objection> {
     let found = bytes.len();
     let expected = SHARE * wanted;

@@ -1,8 +1,10 @@
-//! A worker's place in a circle: what it masks its update with, and what it seals for the helpers.
+//! A worker's membership in a masking group: the masks for its update and the encrypted shares for the
+//! helpers.
 //!
-//! Everything random in an upload follows from 32 bytes that are drawn for it alone, so that a retry has the same bytes.
-//! Masks with neighbours depend on the circle alone. If a worker trains again, what keeps the difference of its two
-//! updates secret is its own mask, of which the helpers open one: never derive that from anything but a fresh secret.
+//! All randomness in an upload is derived from one fresh 32-byte secret, so a retry produces identical bytes.
+//! Pairwise masks depend only on the group. If a worker trains twice for one group, only the self masks hide
+//! the difference between its two updates, and the helpers reveal one of them. The self mask must therefore
+//! always come from a fresh secret.
 
 use crate::{
     Circle, Digest, Identity, Masks, Objection, Salt, Sign,
@@ -13,11 +15,12 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// 32 bytes of the operating system, drawn for one upload and durable before any of it leaves.
+/// 32 random bytes from the operating system, generated for one upload and persisted before the upload
+/// starts.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadSecret(pub Digest);
 
-// It may not end in a log.
+// Keeps the secret out of logs.
 impl fmt::Debug for UploadSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("UploadSecret(secret)")
@@ -29,13 +32,13 @@ impl UploadSecret {
         keyed(&self.0, "salt", circle.id())
     }
 
-    /// Key for what a helper seals for itself.
+    /// Derives the key with which a helper encrypts shares for itself.
     pub(crate) fn own_seals(&self, circle: &Circle) -> Digest {
         keyed(&self.0, "self", circle.id())
     }
 }
 
-/// A member that has found itself in a circle.
+/// A worker's verified membership in a masking group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Seat<'a> {
     pub(crate) circle: &'a Circle,
@@ -44,7 +47,8 @@ pub(crate) struct Seat<'a> {
 }
 
 impl<'a> Seat<'a> {
-    /// The worker's own entry must hold its own keys: else the coordinator could mask and vote in its name.
+    /// Finds the worker in the group. Its entry must hold its own keys, or the coordinator could mask and
+    /// vote in its name.
     pub(crate) fn find(circle: &'a Circle, identity: &'a Identity) -> Result<Self, Objection> {
         let own = (*identity.mask_key.public(), identity.vouching_key.public());
         let is_mine = |index: &usize| {
@@ -56,14 +60,14 @@ impl<'a> Seat<'a> {
         Ok(Self { circle, identity, index })
     }
 
-    /// Secret that this worker and another member share for the run.
+    /// Derives the pairwise key that this worker shares with member `other` for the run.
     pub(crate) fn pair(&self, other: usize) -> Result<Digest, Objection> {
         let member = &self.circle.members()[other];
         let pair = self.identity.mask_key.pair(&member.mask_key, &self.identity.federation);
         pair.ok_or_else(|| Objection::Unsigned { worker: member.worker.clone() })
     }
 
-    /// Masks of an update, and what is uploaded behind it.
+    /// Derives the masks and the trailer of an upload.
     pub(crate) fn mask(&self, secret: &UploadSecret) -> Result<Masked, Objection> {
         let circle = self.circle;
         let id = self.circle.id();
@@ -92,7 +96,7 @@ impl<'a> Seat<'a> {
         Ok(Masked { masks, sealed: bytes })
     }
 
-    /// Coefficients of the polynomials, one row after the other.
+    /// Derives `rows` 32-byte rows of coefficients for the Shamir polynomials.
     fn coefficients(&self, secret: &UploadSecret, rows: usize) -> Vec<Digest> {
         let mut bytes = vec![0; 32 * rows];
         fill_keyed(&secret.0, "coefficients", self.circle.id(), &mut bytes);
@@ -100,21 +104,22 @@ impl<'a> Seat<'a> {
     }
 }
 
-/// An update's masks, and the bytes that are uploaded behind it.
+/// The masks and the trailer of one upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Masked {
-    /// To be applied to the update's integers.
+    /// The masks to apply to the encoded update.
     pub masks: Masks,
-    /// Salt, tags, and what is sealed for each helper.
+    /// The trailer: the salt, the tags and each helper's encrypted shares.
     pub sealed: Vec<u8>,
 }
 
-/// How the mask that two members share lies on the update of the first one: of the two, one adds and one takes off.
+/// Returns the sign with which member `of` applies the mask that it shares with `with`. The lower index adds,
+/// and the higher index subtracts.
 pub(crate) fn sign(of: usize, with: usize) -> Sign {
     if with > of { Sign::Plus } else { Sign::Minus }
 }
 
-/// Bytes by which a seed is recognised, and that say nothing about it.
+/// Returns a public check value that identifies a seed without revealing it.
 pub(crate) fn tag(seed: &Digest) -> [u8; 16] {
     keyed(seed, "tag", &[])
 }

@@ -1,13 +1,14 @@
-//! Shamir's shares of 32 secret bytes over GF(2⁸): any `threshold` of them give the secret, fewer say nothing (Shamir,
-//! How to share a secret, 1979).
+//! Shamir secret sharing of 32-byte secrets over GF(2⁸) (Shamir, How to share a secret, 1979). Any
+//! `threshold` shares reconstruct the secret, and fewer reveal nothing.
 //!
-//! A secret byte is only ever multiplied by a public number (the place of a helper), bit by bit of that number. No
-//! table is looked up at a secret place, which a neighbour on the machine could see in its cache. Coefficients may be
-//! 0: leaving that out would tell something about the secret.
+//! Secret bytes are only multiplied by public values, with branches on the public bits only. There are no
+//! secret-dependent table lookups, which could leak through cache timing. Coefficients may be zero, because
+//! excluding zero would leak information about the secret.
 
 use crate::hash::Digest;
 
-/// Most helpers: helper `h` holds the polynomial's value at `h + 1`, a byte that is not 0.
+/// Maximum number of helpers. Helper `h` holds the polynomial's value at `h + 1`, which must be a non-zero
+/// byte.
 pub(crate) const HELPERS_MAX: usize = 255;
 
 /// Remainder of x⁸ modulo x⁸ + x⁴ + x³ + x + 1.
@@ -35,29 +36,29 @@ fn add(a: &Digest, b: &Digest) -> Digest {
     std::array::from_fn(|at| a[at] ^ b[at])
 }
 
-/// Product of two public numbers.
+/// Multiplies two public field elements.
 fn product(a: u8, b: u8) -> u8 {
     times(&[a; 32], b)[0]
 }
 
-/// `1 / a` of a public number: a²⁵⁴, since a²⁵⁵ is 1.
+/// Returns the inverse of a public field element, computed as a²⁵⁴ because a²⁵⁵ = 1.
 fn inverse(a: u8) -> u8 {
     (0..254).fold(1, |power, _| product(power, a))
 }
 
-/// The share of one helper. `coefficients`: those of x¹, x², …, one less than the threshold.
+/// Returns one helper's share. `coefficients` holds the `threshold − 1` coefficients of x¹, x², and so on.
 pub(crate) fn share(secret: &Digest, coefficients: &[Digest], helper: usize) -> Digest {
     let at = helper as u8 + 1;
     let above = coefficients.iter().rev().fold([0; 32], |sum, row| times(&add(&sum, row), at));
     add(secret, &above)
 }
 
-/// How much the share of each of these helpers counts for the secret: the same for every secret that they share.
+/// Lagrange coefficients for one set of helpers. They are the same for every secret that those helpers share.
 #[derive(Debug)]
 pub(crate) struct Weights(Vec<u8>);
 
 impl Weights {
-    /// Weights of exactly `threshold` different helpers.
+    /// Computes the coefficients for exactly `threshold` distinct helpers.
     pub(crate) fn of(helpers: &[usize]) -> Self {
         let weight = |&helper: &usize| {
             let others = helpers.iter().filter(|other| **other != helper);
@@ -70,7 +71,7 @@ impl Weights {
         Self(helpers.iter().map(weight).collect())
     }
 
-    /// The secret from a share of each helper, in the order in which they were given.
+    /// Reconstructs a secret from one share per helper, given in the same order as the helpers.
     pub(crate) fn join(&self, shares: impl Iterator<Item = Digest>) -> Digest {
         self.0
             .iter()

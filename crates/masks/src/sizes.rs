@@ -1,26 +1,28 @@
-//! How many neighbours a member masks with, how many helpers hold shares, and how many of them must agree.
+//! Parameters of a masking group: the number of neighbours, the size of the helper committee and its
+//! threshold.
 //!
-//! Up to 64 members everybody is everybody's neighbour and helper: no graph, no assumption, nothing that a coordinator
-//! could try until it suits it. Above that a table counts, for a tenth of the members on the coordinator's side and
-//! another tenth missing. The coordinator may try cohorts until their order suits it, so both of these are at most
-//! 2⁻⁶⁰ in each row (n members, γ = 1/10):
+//! With up to 64 members, every member is a helper and a neighbour of all others. Nothing is sampled, so the
+//! coordinator has nothing to bias. Larger groups use a table designed for 10% colluders and another 10%
+//! dropouts. The coordinator can try many cohorts in search of a favourable order, so each row keeps both of
+//! these probabilities at or below 2⁻⁶⁰ (n members, γ = 1/10):
 //!
-//! * honest members fall apart into parts that could be summed up alone, although everybody in a set has ¾ of its k
-//!   neighbours there: `n · P[Hypergeometric(n, γn, k/2) ≥ ⌈3k/4⌉ − k/2]`;
-//! * more helpers than `colluding` are on its side: `P[Hypergeometric(n, γn, helpers) > colluding]`.
+//! * The honest members split into parts that could be summed separately, even though every survivor has ¾ of
+//!   its k
+//!   neighbours in the set: `n · P[Hypergeometric(n, γn, k/2) ≥ ⌈3k/4⌉ − k/2]`.
+//! * More than `colluding` helpers collude: `P[Hypergeometric(n, γn, helpers) > colluding]`.
 //!
-//! The table is shipped and not computed, so that every version on every machine agrees.
+//! The table is hard-coded so that all versions and platforms agree.
 //!
-//! *Two sets cannot both be opened*: each needs `threshold` votes, so `2 · threshold − helpers > colluding` helpers
-//! would have voted twice, and one of them is honest.
+//! Two different sets cannot both be unmasked. Each needs `threshold` votes, so `2 · threshold − helpers >
+//! colluding` helpers would have voted twice, including at least one honest helper.
 //!
-//! That argument allows no colluder among three members. A group of three tolerates one for another reason: every set
-//! contains all three members, and a worker uploads only once for such a group.
+//! That argument allows no colluder among three members. A group of three tolerates one for another reason:
+//! every set contains all three members, and a worker uploads only once for such a group.
 
-/// Most members of a circle in which everybody masks with everybody.
+/// Largest group whose neighbour graph is complete.
 pub(crate) const COMPLETE_MAX: usize = 64;
 
-/// Members, degree, helpers, threshold: the first row that is large enough counts.
+/// Rows of (maximum members, degree, helpers, threshold). A group uses the first row that is large enough.
 const SPARSE: [[usize; 4]; 6] = [
     [100, 42, 25, 18],
     [200, 82, 43, 32],
@@ -30,19 +32,20 @@ const SPARSE: [[usize; 4]; 6] = [
     [10_000, 186, 79, 59],
 ];
 
-/// Numbers that follow from how many members there are. A worker computes them itself, whatever a coordinator says.
+/// Group parameters derived from the number of members. Each worker computes them itself and does not trust
+/// the coordinator for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizes {
-    /// Neighbours of each member: all others, or an even number.
+    /// Number of neighbours of each member: either all other members, or an even number.
     pub degree: usize,
-    /// Members that hold shares.
+    /// Size of the helper committee, whose members hold the shares.
     pub helpers: usize,
-    /// Helpers that may be on the coordinator's side.
+    /// Number of colluding helpers that the group tolerates.
     pub colluding: usize,
 }
 
 impl Sizes {
-    /// The sizes for that many members; `None` if there are too few or too many.
+    /// Returns the parameters for a group of `members`, or `None` if that size is unsupported.
     pub fn of(members: usize) -> Option<Self> {
         if (2..=COMPLETE_MAX).contains(&members) {
             return Some(Self { degree: members - 1, helpers: members, colluding: (members - 1) / 3 });
@@ -52,20 +55,21 @@ impl Sizes {
         (members > COMPLETE_MAX).then_some(Self { degree, helpers, colluding: 2 * threshold - helpers - 1 })
     }
 
-    /// Helpers that must vote for a set, and give their shares, before it is opened.
+    /// Returns how many helpers must vote for a set and release their shares before it can be unmasked.
     pub fn threshold(&self) -> usize {
         usize::midpoint(self.helpers, self.colluding) + 1
     }
 
-    /// Updates for which a round waits. Above 64 members more than [`Sizes::least`]: everybody in a set must have ¾ of its
-    /// neighbours there, and with fewer than ¾ of all members nearly nobody has.
+    /// Returns the number of updates that a round waits for. Above 64 members this exceeds [`Sizes::least`],
+    /// because each survivor needs ¾ of its neighbours, which is unlikely unless ¾ of all members survive.
     pub fn enough(&self, members: usize) -> usize {
         let whole = if members > COMPLETE_MAX { (3 * members).div_ceil(4) } else { 0 };
         whole.max(self.least(members))
     }
 
-    /// Fewest updates in a sum: an honest worker is never alone among those who collude, nor with one other, who
-    /// could read it out of the new model.
+    /// Returns the minimum number of updates in a sum: two more than the tolerated colluders, so that a sum
+    /// always contains at least two honest updates. It is at least three unless the group has only two
+    /// members.
     pub fn least(&self, members: usize) -> usize {
         let colluding = if self.helpers == members { self.colluding } else { members / 10 };
         (2 + colluding).max(members.min(3))

@@ -1,8 +1,9 @@
-//! Keys as people copy them, compare them on paper and read them out by telephone.
+//! A text encoding of keys that people can copy, compare on paper or read aloud.
 //!
-//! Groups of four characters without I, L, O and U. The last five are a checksum with a purpose of its own, so that a typing
-//! error is found where it is made, a fingerprint is no secret, and no word that somebody has made up is one either:
-//! a coordinator could find it in a dictionary, since it can compare masks by their tags.
+//! The text consists of groups of four base-32 characters, without I, L, O and U. The last five characters
+//! hold a checksum specific to the kind of key. The checksum catches typing errors, and prevents a
+//! fingerprint or a passphrase from being used as the federation secret. A passphrase would be unsafe,
+//! because the mask tags let a coordinator run a dictionary attack.
 
 use crate::{
     Digest, FederationSecret,
@@ -11,21 +12,21 @@ use crate::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, str::FromStr};
 
-/// Crockford's alphabet: 32 characters that are not taken for each other.
+/// Crockford's base-32 alphabet, which avoids characters that are easily confused.
 const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const KEY: usize = 32;
 const CHECK: usize = 3;
 const GROUP: usize = 4;
 
-/// Why a text is no key.
+/// The error returned when text is not a valid key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// It was not printed by this program, or a part of it is missing or wrong.
-    #[error("this is no such text, or there is a mistake in it; expected the 14 groups that `{0}` printed")]
+    /// The text is incomplete, mistyped or not a key. The field names the command that prints a valid one.
+    #[error("the key is invalid or mistyped; expected the 14 groups that `{0}` printed")]
     Damaged(&'static str),
 }
 
-/// Public key by which a worker's owner is known to others, as text.
+/// A worker's public signing key, displayed and parsed in the text encoding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fingerprint(pub Digest);
 
@@ -62,12 +63,12 @@ impl<'de> Deserialize<'de> for Fingerprint {
 }
 
 impl FederationSecret {
-    /// The text that the workers' owners share.
+    /// Encodes the secret as the text that site owners share.
     pub fn text(&self) -> String {
         write_key(&self.0, "secret")
     }
 
-    /// Four groups by which owners compare their secrets without telling them.
+    /// Returns a four-group fingerprint, with which site owners can compare secrets without revealing them.
     pub fn fingerprint(&self) -> String {
         write(&keyed::<10>(&self.0, "fingerprint", &[]))
     }
@@ -108,7 +109,7 @@ fn read_key(text: &str, purpose: &str) -> Option<Digest> {
     (check == checksum(key, purpose)).then_some(*key)
 }
 
-/// Five bytes are eight characters.
+/// Encodes `bytes` in base 32, with eight characters for every five bytes.
 fn write(bytes: &[u8]) -> String {
     let mut text = String::new();
     for (at, group) in bytes.chunks(5).enumerate() {

@@ -1,5 +1,5 @@
-//! The coordinator's work with masks: it compares those of both ends before an update is added, and takes off what is
-//! left when a set is summed up.
+//! The coordinator's mask operations: checking that neighbours derived the same pairwise masks, and
+//! reconstructing the masks that remain in a sum.
 
 use crate::{
     Circle, Digest, Masks, Receipt, Secret, Sign,
@@ -9,8 +9,8 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// Members among `others` whose masks with this one differ from its own. Keys, federation secrets or models are not the
-/// same there, and the sum would be noise.
+/// Returns the neighbours in `others` whose pairwise tag differs from that of member `index`. A mismatch
+/// means that their keys, federation secrets or models differ, so the masks would not cancel.
 pub fn differing(
     circle: &Circle,
     index: usize,
@@ -24,8 +24,10 @@ pub fn differing(
     circle.neighbours(index).into_iter().enumerate().filter_map(differs).collect()
 }
 
-/// The member whose masks differ from those of most others, and of more than any other member does: it is the one that
-/// is wrong. Left out, it spoils no sum. `None` if nobody differs, or if nobody can tell which of two is right.
+/// Returns the misconfigured member that should be excluded from the sum. Its tags must mismatch those of
+/// most of its neighbours, and it must have more mismatches than any other member.
+///
+/// Returns `None` if all tags match or if no single member stands out.
 pub fn outlier(circle: &Circle, receipts: &BTreeMap<usize, Receipt>) -> Option<usize> {
     let count = |(index, receipt): (&usize, &Receipt)| {
         let there = circle.neighbours(*index).iter().filter(|other| receipts.contains_key(other)).count();
@@ -38,20 +40,23 @@ pub fn outlier(circle: &Circle, receipts: &BTreeMap<usize, Receipt>) -> Option<u
     suspects.iter().all(|(differing, _)| *differing < most).then_some(index)
 }
 
-/// Result of joining shares.
+/// The result of reconstructing mask seeds from shares.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unmasked {
-    /// To be applied to the masked sum, which is the sum of the updates then.
+    /// The masks to apply to the masked sum to obtain the sum of the updates.
     pub masks: Masks,
-    /// Number of a helper whose shares were wrong.
+    /// Number of a helper whose shares were invalid, if one was found.
     pub liar: Option<usize>,
 }
 
-/// Joins the shares of at least `threshold` helpers. If some do not fit, each helper is left out in turn, which finds
-/// one that lies; else the answer is the member on whose update the secret lies that cannot be joined.
+/// Reconstructs the remaining masks from the shares of at least `threshold` helpers.
+///
+/// If a seed does not match its tag, each helper is excluded in turn, which identifies a single faulty
+/// helper. If that fails, the error is the index of the member whose seed could not be reconstructed.
 ///
 /// # Panics
-/// If there are fewer helpers, or if a helper gave more or fewer shares than [`Circle::wanted`] names.
+/// Panics if there are fewer than `threshold` helpers, or if a helper's number of shares differs from
+/// [`Circle::wanted`].
 pub fn unmask(
     circle: &Circle,
     receipts: &BTreeMap<usize, Receipt>,
@@ -77,8 +82,8 @@ pub fn unmask(
     found.map(|(helper, masks)| Unmasked { masks, liar: Some(helper) }).ok_or(misfit)
 }
 
-/// Masks to be taken off, from the shares of as many helpers as the threshold; else the first member whose secret does
-/// not fit its tag.
+/// Reconstructs the masks from exactly `threshold` helpers. The error is the first member whose seed does not
+/// match its tag.
 fn join(
     circle: &Circle,
     receipts: &BTreeMap<usize, Receipt>,

@@ -1,10 +1,10 @@
-//! Loops compiled for the widest vectors that the processor turns out to have.
+//! Runtime dispatch of loops to the widest SIMD instructions that the processor supports.
 //!
-//! A program for every x86-64 has registers of 128 bits only. Rust never fuses or reorders operations of floats, so
-//! wider registers change when a result is ready, never its bytes.
+//! A portable x86-64 binary uses only 128-bit registers. Rust never fuses or reorders floating-point
+//! operations, so wider registers make a loop faster without changing its result.
 
-/// Runs `f`, compiled for AVX-512 or AVX2 where there is one. Only what is inlined into `f` gains: mark it and what it
-/// calls `#[inline(always)]`.
+/// Runs `f` compiled for AVX-512 or AVX2, if the processor supports either. Only code inlined into `f`
+/// benefits, so mark `f` and the functions it calls `#[inline(always)]`.
 #[inline]
 #[allow(unsafe_code, reason = "a safe function, compiled for a machine that is checked for here")]
 pub fn vectorised<R>(f: impl FnOnce() -> R) -> R {
@@ -16,11 +16,11 @@ pub fn vectorised<R>(f: impl FnOnce() -> R) -> R {
             && is_x86_feature_detected!("avx512vl")
             && is_x86_feature_detected!("bmi2")
         {
-            // SAFETY: the machine has what it needs.
+            // SAFETY: the required CPU features were detected above.
             return unsafe { avx512(f) };
         }
         if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi2") {
-            // SAFETY: the machine has what it needs.
+            // SAFETY: the required CPU features were detected above.
             return unsafe { avx2(f) };
         }
     }

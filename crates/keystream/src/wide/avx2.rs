@@ -1,6 +1,7 @@
-//! ChaCha20 with AVX2: a register holds one word of eight blocks.
+//! ChaCha20 with AVX2. Each register holds the same word of eight blocks.
 //!
-//! AVX2 cannot rotate: rotations by 16 and by 8 bits shuffle the bytes, the others join two shifts.
+//! AVX2 has no rotate instruction. Rotations by 16 and 8 bits use byte shuffles, and the others combine two
+//! shifts.
 
 use super::{CONSTANTS, LANES, SHEAF, WORDS, Word};
 use std::arch::x86_64::{
@@ -10,7 +11,7 @@ use std::arch::x86_64::{
     _mm256_unpackhi_epi64, _mm256_unpacklo_epi32, _mm256_unpacklo_epi64, _mm256_xor_si256,
 };
 
-/// Words in a register, and so blocks at a time.
+/// Number of words in a register, which is also the number of blocks computed at a time.
 const REGISTER_WORDS: usize = 8;
 
 /// Writes 32 blocks in the order of [`Columns`](super::Columns).
@@ -25,7 +26,7 @@ pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u3
     }
 }
 
-/// Writes 32 blocks, one after the other.
+/// Writes 32 blocks in standard key stream order.
 #[target_feature(enable = "avx2")]
 pub(super) fn blocks(key: &[u32; 8], mut counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
     for words in words.chunks_exact_mut(REGISTER_WORDS * WORDS) {
@@ -37,7 +38,7 @@ pub(super) fn blocks(key: &[u32; 8], mut counter: u64, stream: u64, words: &mut 
     }
 }
 
-/// Adds whole sheaves of a stream to integers, or takes them off.
+/// Adds the key stream to `words`, or subtracts it. `words` must cover a whole number of 32-block batches.
 #[target_feature(enable = "avx2")]
 pub(super) fn apply<W: Word, const PLUS: bool>(key: &[u32; 8], mut counter: u64, words: &mut [W]) {
     let row = size_of::<__m256i>() / size_of::<W>();
@@ -50,7 +51,7 @@ pub(super) fn apply<W: Word, const PLUS: bool>(key: &[u32; 8], mut counter: u64,
     }
 }
 
-/// One step of quarter rounds: the sums, and the rotated differences that they make.
+/// One add, XOR and rotate step of several quarter rounds.
 macro_rules! step {
     ($x:ident, $rotate:expr, $([$a:literal, $b:literal, $d:literal]),*) => {
         $($x[$a] = _mm256_add_epi32($x[$a], $x[$b]);)*
@@ -67,14 +68,15 @@ macro_rules! quarters {
     };
 }
 
-/// A register for each word of eight blocks.
+/// Computes eight blocks, with one register per word position.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn eight_blocks(key: &[u32; 8], counter: u64, stream: u64) -> [__m256i; WORDS] {
     let twice = |low, high| _mm256_setr_epi64x(low, high, low, high);
     let by_16 = twice(0x0504_0706_0100_0302, 0x0d0c_0f0e_0908_0b0a);
     let by_8 = twice(0x0605_0407_0201_0003, 0x0e0d_0c0f_0a09_080b);
-    // Where the compiler sees the patterns, it makes two or three instructions of a shuffle.
+    // Hide the shuffle patterns from the compiler, which would otherwise turn each shuffle into two or three
+    // instructions.
     let shuffles = std::hint::black_box([by_16, by_8]);
     let start = beginning(key, counter, stream);
     let mut x = start;
@@ -88,8 +90,8 @@ fn eight_blocks(key: &[u32; 8], counter: u64, stream: u64) -> [__m256i; WORDS] {
     x
 }
 
-/// A register for each word of eight blocks, as they begin (RFC 8439, section 2.3, with Bernstein's 64 bits each of
-/// counter and stream).
+/// Returns the initial state of eight blocks, with one register per word position (RFC 8439, section 2.3, but
+/// with Bernstein's 64-bit counter and 64-bit stream ID).
 #[inline]
 #[target_feature(enable = "avx2")]
 fn beginning(key: &[u32; 8], counter: u64, stream: u64) -> [__m256i; WORDS] {
@@ -113,11 +115,12 @@ fn rotate<const LEFT: i32, const RIGHT: i32>(words: __m256i) -> __m256i {
     _mm256_or_si256(_mm256_slli_epi32::<LEFT>(words), _mm256_srli_epi32::<RIGHT>(words))
 }
 
-/// From a register for each word to two for each block.
+/// Transposes from one register per word position to two registers per block.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn in_order(x: &[__m256i; WORDS]) -> [__m256i; WORDS] {
-    // Four words of a block in the low half of a register, and the same of the fourth block after it in the high half.
+    // Each register gets four words of block b in its low half, and the same words of block b + 4 in its high
+    // half.
     let mut fours = *x;
     for i in (0..WORDS).step_by(4) {
         let low = [_mm256_unpacklo_epi32(x[i], x[i + 1]), _mm256_unpacklo_epi32(x[i + 2], x[i + 3])];
@@ -139,14 +142,14 @@ fn in_order(x: &[__m256i; WORDS]) -> [__m256i; WORDS] {
     halves
 }
 
-/// Adds a register to as many integers as it holds, or takes it off.
+/// Adds `mask` to one register's worth of integers, or subtracts it.
 #[allow(unsafe_code, reason = "loads and stores are intrinsics that take pointers")]
 #[inline]
 #[target_feature(enable = "avx2")]
 fn combine<W: Word, const PLUS: bool>(words: &mut [W], mask: __m256i) {
     assert_eq!(size_of_val(words), size_of::<__m256i>());
     let at: *mut __m256i = words.as_mut_ptr().cast();
-    // SAFETY: a register's bytes lie there, and any bits are such an integer.
+    // SAFETY: `words` is exactly one register long, and every bit pattern is a valid `W`.
     unsafe {
         let old = _mm256_loadu_si256(at);
         let new = match (size_of::<W>(), PLUS) {
@@ -163,7 +166,7 @@ fn combine<W: Word, const PLUS: bool>(words: &mut [W], mask: __m256i) {
 #[inline]
 #[target_feature(enable = "avx2")]
 fn load(words: &[u32; REGISTER_WORDS]) -> __m256i {
-    // SAFETY: eight words lie there.
+    // SAFETY: `words` holds exactly eight words.
     unsafe { _mm256_loadu_si256(words.as_ptr().cast()) }
 }
 
@@ -172,6 +175,6 @@ fn load(words: &[u32; REGISTER_WORDS]) -> __m256i {
 #[target_feature(enable = "avx2")]
 fn store(register: __m256i, words: &mut [u32]) {
     assert_eq!(words.len(), REGISTER_WORDS);
-    // SAFETY: eight words lie there.
+    // SAFETY: `words` holds exactly eight words.
     unsafe { _mm256_storeu_si256(words.as_mut_ptr().cast(), register) }
 }

@@ -1,7 +1,7 @@
-//! ChaCha20 with AVX-512: a register holds one word of sixteen blocks.
+//! ChaCha20 with AVX-512. Each register holds the same word of sixteen blocks.
 //!
-//! One block's steps wait for each other: two times sixteen blocks side by side fill the 32 registers and are 1.4 times
-//! as fast as sixteen.
+//! The steps within a block depend on each other. Interleaving two sets of sixteen blocks fills all 32
+//! registers and is 1.4 times as fast as computing one set.
 
 use super::{BLOCKS, CONSTANTS, LANES, SHEAF, WORDS, Word};
 use std::arch::x86_64::{
@@ -11,10 +11,10 @@ use std::arch::x86_64::{
     _mm512_unpacklo_epi64, _mm512_xor_si512,
 };
 
-/// Counters of the blocks in a register, from the first one's.
+/// Counter offset of each block in a register.
 const PLACES: [u32; LANES] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 
-/// One step of four quarter rounds: the sums, and the rotated differences that they make.
+/// One add, XOR and rotate step of four quarter rounds.
 macro_rules! step {
     ($x:ident, $bits:literal, $([$a:literal, $b:literal, $d:literal]),*) => {
         $($x[$a] = _mm512_add_epi32($x[$a], $x[$b]);)*
@@ -32,8 +32,8 @@ macro_rules! quarters {
     };
 }
 
-/// A register for each word of sixteen blocks, as they begin (RFC 8439, section 2.3, with Bernstein's 64
-/// bits each of counter and stream).
+/// Returns the initial state of sixteen blocks, with one register per word position (RFC 8439, section 2.3,
+/// but with Bernstein's 64-bit counter and 64-bit stream ID).
 #[inline]
 #[target_feature(enable = "avx512f")]
 fn beginning(key: &[u32; 8], counter: u64, stream: u64) -> [__m512i; WORDS] {
@@ -53,13 +53,14 @@ fn beginning(key: &[u32; 8], counter: u64, stream: u64) -> [__m512i; WORDS] {
     x
 }
 
-/// The next 32 blocks, a register for each word.
+/// Writes 32 blocks in column order, with one register per word position.
 #[target_feature(enable = "avx512f")]
 pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
     let starts =
         [beginning(key, counter, stream), beginning(key, counter.wrapping_add(LANES as u64), stream)];
-    // Registers in memory make the compiler align the stack, where it keeps a few during the rounds: across two lines
-    // of the cache they cost up to a quarter more, by the chance of where a thread's stack begins.
+    // Forcing these vectors into memory makes the compiler align the stack, where it spills registers during
+    // the rounds. Depending on where a thread's stack starts, unaligned spills cross cache lines and cost up
+    // to 25% more.
     let [mut x, mut y] = *std::hint::black_box(&starts);
     for _ in 0..10 {
         quarters!(x, [0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]);
@@ -74,7 +75,7 @@ pub(super) fn columns(key: &[u32; 8], counter: u64, stream: u64, words: &mut [u3
     }
 }
 
-/// From columns to one block after the other.
+/// Converts `words` from column order to standard key stream order.
 #[target_feature(enable = "avx512f")]
 pub(super) fn in_order(words: &mut [u32; SHEAF]) {
     for half in words.as_chunks_mut::<{ LANES * WORDS }>().0 {
@@ -85,7 +86,7 @@ pub(super) fn in_order(words: &mut [u32; SHEAF]) {
     }
 }
 
-/// Sixteen blocks, a register for each, from their columns.
+/// Loads sixteen blocks in column order and returns one register per block.
 #[inline]
 #[target_feature(enable = "avx512f")]
 fn blocks(columns: &[u32; LANES * WORDS]) -> [__m512i; LANES] {
@@ -97,7 +98,7 @@ fn blocks(columns: &[u32; LANES * WORDS]) -> [__m512i; LANES] {
     transpose(&registers)
 }
 
-/// Adds whole sheaves of a stream to integers, or takes them off.
+/// Adds the key stream to `words`, or subtracts it. `words` must cover a whole number of 32-block batches.
 #[target_feature(enable = "avx512f")]
 pub(super) fn apply<W: Word, const PLUS: bool>(key: &[u32; 8], block: u64, words: &mut [W]) {
     let mut columns_of = [0; SHEAF];
@@ -116,14 +117,14 @@ pub(super) fn apply<W: Word, const PLUS: bool>(key: &[u32; 8], block: u64, words
     }
 }
 
-/// Adds a register to as many integers as it holds, or takes it off.
+/// Adds `mask` to one register's worth of integers, or subtracts it.
 #[allow(unsafe_code, reason = "loads and stores are intrinsics that take pointers")]
 #[inline]
 #[target_feature(enable = "avx512f")]
 fn combine<W: Word, const PLUS: bool>(words: &mut [W], mask: __m512i) {
     assert_eq!(size_of_val(words), size_of::<__m512i>());
     let at: *mut __m512i = words.as_mut_ptr().cast();
-    // SAFETY: a register's bytes lie there, and any bits are such an integer.
+    // SAFETY: `words` is exactly one register long, and every bit pattern is a valid `W`.
     unsafe {
         let old = _mm512_loadu_si512(at);
         let new = match (size_of::<W>(), PLUS) {
@@ -136,7 +137,7 @@ fn combine<W: Word, const PLUS: bool>(words: &mut [W], mask: __m512i) {
     }
 }
 
-/// From a register for each word to one for each block.
+/// Transposes from one register per word position to one register per block.
 #[inline]
 #[target_feature(enable = "avx512f")]
 fn transpose(x: &[__m512i; WORDS]) -> [__m512i; LANES] {
@@ -146,7 +147,7 @@ fn transpose(x: &[__m512i; WORDS]) -> [__m512i; LANES] {
         let b = x[2 * i + 1];
         (pairs[2 * i], pairs[2 * i + 1]) = (_mm512_unpacklo_epi32(a, b), _mm512_unpackhi_epi32(a, b));
     }
-    // Four words of a block in each quarter of a register.
+    // Each quarter of a register gets four words of one block.
     let mut fours = pairs;
     for i in 0..4 {
         for half in 0..2 {
@@ -173,7 +174,7 @@ fn transpose(x: &[__m512i; WORDS]) -> [__m512i; LANES] {
 #[inline]
 #[target_feature(enable = "avx512f")]
 fn load(words: &[u32; LANES]) -> __m512i {
-    // SAFETY: sixteen words lie there.
+    // SAFETY: `words` holds exactly sixteen words.
     unsafe { _mm512_loadu_si512(words.as_ptr().cast()) }
 }
 
@@ -181,6 +182,6 @@ fn load(words: &[u32; LANES]) -> __m512i {
 #[inline]
 #[target_feature(enable = "avx512f")]
 fn store(register: __m512i, words: &mut [u32; LANES]) {
-    // SAFETY: sixteen words lie there.
+    // SAFETY: `words` holds exactly sixteen words.
     unsafe { _mm512_storeu_si512(words.as_mut_ptr().cast(), register) }
 }

@@ -1,10 +1,11 @@
-//! ChaCha20 in 32 blocks at a time, where the machine has registers for eight or sixteen of its words.
+//! SIMD ChaCha20 that generates batches of 32 blocks with AVX2 or AVX-512.
 //!
-//! Noise for a model is made of four to eight bytes of key stream a parameter, each mask on it of eight, and the
-//! cipher takes much of the time that they cost. The bytes are those of `rand_chacha`, which makes them on every other
-//! machine.
+//! Noise takes four to eight bytes of key stream per parameter, and each mask takes eight, so the cipher
+//! accounts for much of their cost. The output is identical to that of `rand_chacha`, which other processors
+//! use.
 //!
-//! Fewer rounds of the cipher would save a quarter of the time, and are no choice for what protects people.
+//! A reduced-round cipher would save a quarter of the time, but is not acceptable for protecting personal
+//! data.
 
 #![cfg_attr(
     not(target_arch = "x86_64"),
@@ -23,18 +24,18 @@ use rand_chacha::{
 };
 use std::{convert::Infallible, fmt};
 
-/// Blocks of a column.
+/// Number of blocks in a column.
 const LANES: usize = 16;
-/// Blocks at a time.
+/// Number of blocks in a batch.
 const BLOCKS: usize = 2 * LANES;
-/// Words of a block.
+/// Number of 32-bit words in a block.
 const WORDS: usize = 16;
 /// "expand 32-byte k"
 const CONSTANTS: [u32; 4] = [0x6170_7865, 0x3320_646e, 0x7962_2d32, 0x6b20_6574];
-/// Words of all blocks.
+/// Number of 32-bit words in a batch of 32 blocks.
 pub const SHEAF: usize = BLOCKS * WORDS;
 
-/// Vector instructions that this machine has: only [`Instructions::available`] makes one.
+/// A SIMD instruction set that this processor supports. Only [`Instructions::available`] may construct one.
 #[derive(Debug, Clone, Copy)]
 enum Instructions {
     #[cfg(target_arch = "x86_64")]
@@ -45,7 +46,7 @@ enum Instructions {
 
 #[allow(unsafe_code, reason = "functions for instructions that were found when this was made")]
 impl Instructions {
-    /// All that this machine has, fastest first.
+    /// Returns the supported instruction sets, fastest first.
     fn available() -> impl Iterator<Item = Self> {
         let found: [Option<Self>; _] = [
             #[cfg(target_arch = "x86_64")]
@@ -58,7 +59,7 @@ impl Instructions {
 
     /// Writes 32 blocks in the order of [`Columns`].
     fn columns(self, key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
-        // SAFETY: the machine has the instructions.
+        // SAFETY: `self` exists only if the processor supports its instructions.
         match self {
             #[cfg(target_arch = "x86_64")]
             Self::Avx2 => unsafe { avx2::columns(key, counter, stream, words) },
@@ -67,9 +68,9 @@ impl Instructions {
         }
     }
 
-    /// Writes 32 blocks, one after the other.
+    /// Writes 32 blocks in standard key stream order.
     fn blocks(self, key: &[u32; 8], counter: u64, stream: u64, words: &mut [u32; SHEAF]) {
-        // SAFETY: the machine has the instructions.
+        // SAFETY: `self` exists only if the processor supports its instructions.
         match self {
             #[cfg(target_arch = "x86_64")]
             Self::Avx2 => unsafe { avx2::blocks(key, counter, stream, words) },
@@ -81,9 +82,9 @@ impl Instructions {
         }
     }
 
-    /// Adds whole sheaves of a stream to integers, or takes them off.
+    /// Adds the key stream to `words`, or subtracts it. `words` must cover a whole number of batches.
     fn apply<W: Word, const PLUS: bool>(self, key: &[u32; 8], block: u64, words: &mut [W]) {
-        // SAFETY: the machine has the instructions.
+        // SAFETY: `self` exists only if the processor supports its instructions.
         match self {
             #[cfg(target_arch = "x86_64")]
             Self::Avx2 => unsafe { avx2::apply::<W, PLUS>(key, block, words) },
@@ -98,8 +99,8 @@ fn words_of(key: &[u8; 32]) -> [u32; 8] {
     std::array::from_fn(|i| u32::from_le_bytes(words[i]))
 }
 
-/// Adds the stream of a key from that block on to integers, or takes it off: to as many of them as fill whole sheaves,
-/// which it returns. None if the machine cannot.
+/// Adds or subtracts the key stream, starting at `block`, for as many whole batches as fit in `words`.
+/// Returns the number of elements processed, which is 0 without SIMD support.
 pub(crate) fn apply<W: Word>(key: &[u8; 32], block: u64, words: &mut [W], sign: Sign) -> usize {
     let Some(instructions) = Instructions::available().next() else { return 0 };
     let sheaf = SHEAF * size_of::<u32>() / size_of::<W>();
@@ -111,7 +112,7 @@ pub(crate) fn apply<W: Word>(key: &[u8; 32], block: u64, words: &mut [W], sign: 
     whole
 }
 
-/// A stream of a key, from its beginning.
+/// A ChaCha20 random number generator that uses SIMD instructions.
 #[derive(Clone)]
 pub struct Wide {
     instructions: Instructions,
@@ -120,12 +121,12 @@ pub struct Wide {
     /// Counter of the next block.
     counter: u64,
     words: [u32; SHEAF],
-    /// Words that were given.
+    /// Number of buffered words already consumed.
     given: usize,
 }
 
 impl Wide {
-    /// The stream with that number; `None` if the machine cannot.
+    /// Creates a generator at the start of stream `stream`, or returns `None` without SIMD support.
     pub fn new(key: [u8; 32], stream: u64) -> Option<Self> {
         Instructions::available().next().map(|instructions| Self::with(instructions, key, stream))
     }
@@ -140,7 +141,7 @@ impl Wide {
         self.given = 0;
     }
 
-    // Draws take single words, from another crate.
+    // Inlined because samplers in another crate read one word at a time.
     #[inline]
     fn word(&mut self) -> u32 {
         if self.given == self.words.len() {
@@ -151,7 +152,7 @@ impl Wide {
     }
 }
 
-// Neither may end in a log.
+// These `Debug` implementations keep keys out of logs.
 impl fmt::Debug for Wide {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Wide(secret)")
@@ -198,8 +199,10 @@ impl TryRng for Wide {
     }
 }
 
-/// A stream of a key, 32 blocks at a time, in the order in which the widest registers have them: of sixteen blocks
-/// the first words, then the second words, and so on; then of the other sixteen.
+/// A ChaCha20 key stream in batches of 32 blocks, in column order, which avoids transposing SIMD registers.
+///
+/// A batch holds word 0 of the first sixteen blocks, then word 1 of those blocks, and so on. The other
+/// sixteen blocks follow in the same order.
 #[derive(Clone)]
 pub struct Columns(Source);
 
@@ -211,7 +214,8 @@ enum Source {
 }
 
 impl Columns {
-    /// The stream that `plain` is at the beginning of.
+    /// Creates the stream. `plain` is the portable fallback, and must be at the start of the same key and
+    /// stream.
     pub fn new(key: [u8; 32], stream: u64, plain: ChaCha20Rng) -> Self {
         Self(match Instructions::available().next() {
             Some(instructions) => Source::Wide { instructions, key: words_of(&key), stream, counter: 0 },
@@ -219,7 +223,7 @@ impl Columns {
         })
     }
 
-    /// The next ones.
+    /// Fills `words` with the next batch.
     pub fn next(&mut self, words: &mut [u32; SHEAF]) {
         match &mut self.0 {
             Source::Plain(plain) => {

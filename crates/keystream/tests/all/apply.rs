@@ -1,4 +1,4 @@
-//! Streams that are added to integers, against those that `rand_chacha` writes.
+//! Compares key streams added to integers with the output of `rand_chacha`.
 
 use keystream::{Sign, Word};
 use rand_chacha::{
@@ -9,7 +9,7 @@ use std::fmt::Debug;
 
 const KEY: [u8; 32] = [7; 32];
 
-/// The stream from that word on.
+/// Returns `length` words of the reference key stream, starting at word `at`.
 fn stream<W: Word>(at: u64, length: usize) -> Vec<u8> {
     let mut cipher = ChaCha20Rng::from_seed(KEY);
     cipher.set_word_pos(u128::from(at) * size_of::<W>() as u128 / 4);
@@ -19,7 +19,7 @@ fn stream<W: Word>(at: u64, length: usize) -> Vec<u8> {
 }
 
 fn check<W: Word + PartialEq + Debug>(words: &[W]) {
-    // Whole blocks and parts of them, at the beginning and where the counter needs more than 32 bits.
+    // Cover whole and partial blocks, both at the start and where the counter exceeds 32 bits.
     for (at, length) in
         [(0, 5_000), (3, 4_999), (16, 512), (15, 1), (1 << 31, 2_000), ((1 << 36) - 40, 1_500)]
     {

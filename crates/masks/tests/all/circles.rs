@@ -1,5 +1,5 @@
-//! What a worker accepts before it masks anything. Each rule closes a way to a single update, and each test fails
-//! without its rule.
+//! Tests of the checks that a worker makes before it masks an update. Each check prevents a way of exposing
+//! an individual update, and each test fails if its check is removed.
 
 use crate::common::{
     RUN, TASK, circle, digest, identity, introduce, members, objection, owner, receipt, terms, trained,
@@ -49,7 +49,7 @@ fn a_mask_key_is_signed_for_its_run_and_its_name() {
 
 #[test]
 fn a_key_that_has_the_same_in_common_with_everybody_is_refused() {
-    // Points of small order: what they give does not depend on the other key.
+    // With a low-order point, the shared secret does not depend on the other key.
     for point in [[0; 32], std::array::from_fn(|at| u8::from(at == 0))] {
         let bob = identity("bob");
         assert_eq!(bob.mask_key.pair(&point, &bob.federation), None);
@@ -104,9 +104,10 @@ fn an_owner_decides_among_how_many_its_worker_hides() {
         let mut worker = Participant::new(identity("w000"), owner, Record::default());
         objection(&worker.handle(Event::Members(Box::new(circle)))).is_none()
     };
-    // Members, fewest updates of the run, the owner's least.
+    // Each case is (members, the run's `min_updates`, the site owner's `least`).
     let accepted = [(2, 2, 2), (3, 2, 3), (4, 2, 3), (7, 2, 4), (66, 2, 8)];
-    // Sums that are too small, then circles of which those who are feared could be too large a part.
+    // First sums that are too small, then groups in which the tolerated colluders would be too large a
+    // fraction.
     let refused = [(2, 2, 3), (4, 2, 4), (66, 2, 9), (6, 4, 4), (66, 30, 9)];
     for (cases, expected) in [(accepted, true), (refused, false)] {
         for (members, min_updates, least) in cases {
@@ -157,7 +158,7 @@ fn masks_of_a_worker_without_the_federation_secret_do_not_cancel() {
     let two = BTreeMap::from([(0, honest[&0].clone()), (3, theirs.clone())]);
     let mut all = honest;
     all.insert(3, theirs);
-    // Of two that differ nobody can say which is wrong.
+    // When only two members disagree, the faulty one cannot be identified.
     assert_eq!([outlier(&circle, &all), outlier(&circle, &two)], [Some(3), None]);
 }
 

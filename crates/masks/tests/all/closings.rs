@@ -1,4 +1,4 @@
-//! What the coordinator does between the last upload and the commit.
+//! Tests of the coordinator's unmasking phase, between the last upload and the commit.
 
 use crate::common::{Round, reveal, upload, vote, worker};
 use masks::{
@@ -10,8 +10,8 @@ use std::collections::{BTreeSet, VecDeque};
 const FIVE: [&str; 5] = ["ann", "bob", "cat", "dan", "eve"];
 const ALL: [usize; 5] = [0, 1, 2, 3, 4];
 
-/// Lets helpers do what the coordinator asks them for, until nobody is asked; gives all other actions. `change`: what
-/// happens to a helper's shares on their way.
+/// Runs the helpers until the coordinator has no more requests, and returns its other actions. `change`
+/// modifies each helper's shares in transit.
 fn play(round: &mut Round, set: &[usize], there: &[usize], change: fn(usize, &mut Vec<u8>)) -> Vec<Action> {
     let mut closing = Closing::new(round.circle.clone(), round.receipts(set)).unwrap();
     let (number, salts) = (round.circle.terms().round, round.salts(set));
@@ -41,7 +41,7 @@ fn play(round: &mut Round, set: &[usize], there: &[usize], change: fn(usize, &mu
     rest
 }
 
-/// Sum of the masked updates of a set, whose integers are all 1, after these masks.
+/// Sums the masked all-ones updates of `set` and applies `masks` to the result.
 fn sum(round: &Round, set: &[usize], masks: &Masks) -> [i64; 3] {
     let mut sum = [0_i64; 3];
     for index in set {
@@ -55,7 +55,7 @@ fn sum(round: &Round, set: &[usize], masks: &Masks) -> [i64; 3] {
 
 #[test]
 fn a_sum_comes_out_without_its_masks_whoever_is_missing() {
-    // Updates of the set, helpers that are there.
+    // Each case is (the survivor set, the helpers that are online).
     let cases: [(&[usize], &[usize]); 4] =
         [(&ALL, &ALL), (&ALL, &[0, 2, 3, 4]), (&[0, 1, 2], &[1, 2, 3, 4]), (&[1, 2, 4], &ALL)];
     for (set, there) in cases {
@@ -98,7 +98,7 @@ fn a_helper_that_gives_wrong_shares_is_found_by_one_more() {
 #[test]
 fn a_member_whose_shares_do_not_fit_its_mask_is_named() {
     let mut round = Round::new(0, &FIVE);
-    // The tag of cat's own mask, behind the salt.
+    // Corrupt the tag of cat's self mask, which follows the salt.
     round.uploads.get_mut(&2).unwrap().sealed[16] ^= 1;
     let actions = play(&mut round, &ALL, &ALL, |_, _| {});
     assert_eq!(actions, [Action::Void(Void::Shares { member: 2 })]);
@@ -121,7 +121,7 @@ fn a_round_is_void_when_too_many_helpers_object() {
     let round = Round::new(0, &FIVE);
     let mut closing = Closing::new(round.circle.clone(), round.receipts(&ALL)).unwrap();
     assert!(closing.handle(Event::Objected { helper: 0 }).is_empty());
-    // One that comes back is asked once more.
+    // A helper that reconnects is asked again.
     assert_eq!(closing.handle(Event::Joined(0)), [Action::AskVote(0)]);
     assert!(closing.handle(Event::Objected { helper: 1 }).is_empty());
     let void = Void::Helpers { there: 3, needed: 4 };

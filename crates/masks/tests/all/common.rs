@@ -1,4 +1,4 @@
-//! Workers and circles for the tests. A worker's keys follow from its name as in the golden vectors.
+//! Test workers and masking groups. A worker's keys are derived from its name, as in the golden vectors.
 
 use masks::{
     Circle, Digest, FederationSecret, Identity, Introduction, MaskKey, Masked, Objection, Opening,
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) const RUN: &str = "heart-1";
 pub(crate) const TASK: Digest = [7; 32];
-/// Integers in an update.
+/// Number of integers in an update.
 pub(crate) const LENGTH: usize = 3;
 
 pub(crate) fn digest(text: &str) -> Digest {
@@ -42,7 +42,7 @@ pub(crate) fn circle(round: u64, names: &[&str]) -> Circle {
     Circle::new(terms(round), members(names)).unwrap()
 }
 
-/// Lets everybody take part, in sums of at least three.
+/// Returns a policy that accepts any worker and requires sums of at least three updates.
 pub(crate) fn owner() -> Owner {
     Owner { least: 3, keys: BTreeMap::new(), is_closed: false }
 }
@@ -51,7 +51,7 @@ pub(crate) fn worker(name: &str) -> Participant {
     Participant::new(identity(name), owner(), Record::default())
 }
 
-/// The objection in the last action, if it is one.
+/// Returns the refusal in the last action, if there is one.
 pub(crate) fn objection(actions: &[Action]) -> Option<&Objection> {
     match actions.last()? {
         Action::Decline { objection, .. } | Action::Object { objection, .. } => Some(objection),
@@ -64,7 +64,7 @@ pub(crate) fn trained(circle: &Circle, secret: &str) -> Event {
     Event::Trained { round: terms.round, task: terms.task, secret: UploadSecret(digest(secret)) }
 }
 
-/// What a worker uploads for a circle; the secret follows from `secret`.
+/// Makes `worker` upload for the group, with an upload secret derived from `secret`.
 pub(crate) fn upload(worker: &mut Participant, circle: &Circle, secret: &str) -> Result<Masked, Objection> {
     for event in [Event::Members(Box::new(circle.clone())), trained(circle, secret)] {
         let actions = worker.handle(event);
@@ -102,7 +102,7 @@ pub(crate) fn reveal(worker: &mut Participant, round: u64, opening: Opening) -> 
     }
 }
 
-/// A round of workers that have all uploaded.
+/// A round in which all workers have uploaded.
 pub(crate) struct Round {
     pub(crate) circle: Circle,
     pub(crate) workers: Vec<Participant>,
@@ -126,7 +126,7 @@ impl Round {
         self.receipts(set).into_iter().map(|(index, receipt)| (index, receipt.salt)).collect()
     }
 
-    /// Votes of these helpers for a set.
+    /// Collects the votes of `helpers` for `set`.
     pub(crate) fn votes(&mut self, helpers: &[usize], set: &[usize]) -> BTreeMap<usize, Signature> {
         let (round, salts) = (self.circle.terms().round, self.salts(set));
         helpers
@@ -135,7 +135,7 @@ impl Round {
             .collect()
     }
 
-    /// What a helper is sent to open a set.
+    /// Builds the share request that `helper` receives for `set`.
     pub(crate) fn opening(&self, helper: usize, set: &[usize], votes: BTreeMap<usize, Signature>) -> Opening {
         let sealed =
             |index: &usize| (*index, Sealed::read(&self.circle, &self.uploads[index].sealed).unwrap());

@@ -1,4 +1,4 @@
-//! Secure aggregation against its golden vectors, and rule by rule.
+//! Tests of secure aggregation against its golden vectors, and of each protocol check.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod circles;

@@ -1,4 +1,5 @@
-//! What a helper signs and opens. Each rule closes a way to a single update, and each test fails without its rule.
+//! Tests of when a helper votes and releases shares. Each check prevents a way of exposing an individual
+//! update, and each test fails if its check is removed.
 
 use crate::common::{Round, circle, identity, members, owner, reveal, terms, upload, vote, worker};
 use masks::{
@@ -75,7 +76,7 @@ fn a_helper_votes_for_one_set_a_round_and_for_none_of_an_earlier_one() {
     let mut round = Round::new(5, &FIVE);
     let (all, four) = (round.salts(&ALL), round.salts(&FOUR));
     let first = vote(&mut round.workers[4], 5, &all).unwrap();
-    // Asked once more, it answers alike; also after a restart.
+    // A repeated request gets the same vote, even after a restart.
     assert_eq!(vote(&mut round.workers[4], 5, &all), Ok(first));
     let mut eve = Participant::new(identity("eve"), owner(), round.workers[4].record().clone());
     eve.handle(Event::Members(Box::new(round.circle.clone())));
@@ -112,13 +113,13 @@ fn shares_are_given_for_the_set_of_the_last_vote_only() {
 fn a_seal_of_another_upload_is_not_opened() {
     let mut round = Round::new(0, &FIVE);
     let votes = round.votes(&FOUR, &ALL);
-    // Bob has lost his disk and has uploaded twice.
+    // Bob lost his state and uploaded a second time.
     let again = upload(&mut worker("bob"), &round.circle, "again").unwrap();
     let first = round.uploads.insert(1, again).unwrap();
     let other = round.opening(0, &ALL, votes.clone());
     assert_eq!(reveal(&mut round.workers[0], 0, other), Err(Objection::NotVoted { round: 0 }));
 
-    // The voted salt before the other upload's seals.
+    // Combine the salt that was voted for with the other upload's ciphertexts.
     let mixed = round.uploads.get_mut(&1).unwrap();
     mixed.sealed[..16].copy_from_slice(&first.sealed[..16]);
     let mixed = round.opening(0, &ALL, votes);
@@ -167,7 +168,7 @@ fn an_update_is_never_freed_of_its_own_mask_and_of_one_that_it_shares_within_the
     let mut round = Round::new(0, &FIVE);
     let votes = round.votes(&FOUR, &FOUR);
     let opening = round.opening(0, &FOUR, votes);
-    // Four own masks, and one that each has with the absent worker.
+    // Four self masks, plus each survivor's pairwise mask with the dropout.
     assert_eq!(reveal(&mut round.workers[0], 0, opening).unwrap().len(), 8 * 32);
 }
 

@@ -1,4 +1,5 @@
-//! `docs/concepts/secure-aggregation.md` against this crate: labels, sizes, failure probabilities and test vectors.
+//! Checks the labels, sizes, failure probabilities and test vectors in `docs/concepts/secure-aggregation.md`
+//! against this crate.
 
 use crate::common::{owner, receipt, reveal, vote};
 use masks::{
@@ -18,19 +19,19 @@ const ROUND: u64 = 7;
 /// Members of the group of four that upload.
 const SURVIVORS: [usize; 3] = [0, 1, 3];
 
-/// The text between a heading and the next one.
+/// Returns the text between `heading` and the next heading.
 fn section(heading: &str) -> &'static str {
     let (_, rest) = PAGE.split_once(&format!("# {heading}\n")).unwrap_or_else(|| panic!("no `{heading}`"));
     rest.split("\n#").next().unwrap()
 }
 
-/// The cells of each table row in a section, without the header rows.
+/// Returns the cells of each table row in a section, without the header rows.
 fn rows(heading: &str) -> Vec<Vec<&'static str>> {
     let table = section(heading).lines().filter(|line| line.starts_with('|')).skip(2);
     table.map(|line| line.trim_matches('|').split('|').map(str::trim).collect()).collect()
 }
 
-/// Labels that the crate's source passes to a hash or a signature.
+/// Returns the labels that the crate's source passes to a hash or a signature.
 fn labels_in_source() -> BTreeSet<String> {
     let mut labels = BTreeSet::new();
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).unwrap() {
@@ -68,7 +69,8 @@ fn the_page_has_the_sizes_of_complete_groups() {
     }
 }
 
-/// Probability of at least `least` colluders among `drawn` of the members, of whom a tenth collude.
+/// Returns the probability of at least `least` colluders among `drawn` members, when a tenth of all members
+/// collude.
 fn tail(ln_factorial: &[f64], members: usize, drawn: usize, least: usize) -> f64 {
     let ln_choose = |n: usize, k: usize| ln_factorial[n] - ln_factorial[k] - ln_factorial[n - k];
     let colluders = members / 10;
@@ -133,7 +135,7 @@ impl Vectors {
         self.0.insert(name.into(), numbers.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "));
     }
 
-    /// Copies an encoded update from the page. A test of the crate `spec` checks the encoding.
+    /// Copies an encoded update from the page. A test in the `spec` crate checks the encoding.
     fn input(&mut self, name: &str) -> Vec<i64> {
         let text = Self::from_page().0.remove(name).unwrap();
         let words = text.split(' ').map(|word| word.parse().unwrap()).collect();
@@ -186,7 +188,7 @@ fn add_keys(vectors: &mut Vectors, group: &Circle) {
     vectors.bytes("gid", group.id());
     let pair = first.mask_key.pair(&group.members()[1].mask_key, &first.federation).unwrap();
     vectors.bytes("K[0,1]", pair);
-    // The crate does not expose seeds, so they are derived here and compared with it through their tags.
+    // The crate does not expose seeds, so derive them here and compare their tags with the crate's.
     let tags = receipt(group, &upload(group, 0).1).tags;
     let seeds =
         [("b[0]", prf(&upload_secret(0), "own", group.id())), ("s[0,1]", prf(&pair, "mask", group.id()))];

@@ -1,4 +1,4 @@
-//! Every byte of the protocol, as a second implementation in another language has written it.
+//! Byte-for-byte comparison with golden vectors from a second implementation in another language.
 
 use crate::common::{identity, reveal, vote};
 use masks::{
@@ -71,17 +71,17 @@ fn a_sparse_circle_has_its_order_and_its_helpers() {
     assert_eq!(hex(circle.id()), graph["circle"]);
     assert_eq!(circle.helping(), numbers("helping"));
     assert_eq!(circle.neighbours(5), numbers("neighbours_of_5"));
-    // A coordinator that leaves out whoever masks with one member.
+    // Simulate a coordinator that drops all neighbours of one member.
     let others = (0..120).filter(|index| !circle.neighbours(5).contains(index)).collect::<BTreeSet<_>>();
     assert!(matches!(circle.check_set(&others), Err(Objection::CutOff { .. })));
 }
 
-/// A round of the vectors, played by the machines of both sides.
+/// One round of the golden vectors, run through the worker and coordinator state machines.
 struct Played<'a> {
     round: &'a Value,
     circle: Circle,
     workers: Vec<Participant>,
-    /// What each member has uploaded behind its masked integers.
+    /// The trailer that each member uploaded.
     sealed: BTreeMap<usize, Vec<u8>>,
 }
 
@@ -115,7 +115,7 @@ impl<'a> Played<'a> {
         Self { round, circle, workers, sealed: BTreeMap::new() }
     }
 
-    /// Lets all but the silent ones upload; gives the masked sum.
+    /// Uploads the updates of all members except the dropouts, and returns the masked sum.
     fn upload<W: Integer>(&mut self) -> Vec<W> {
         let silent = texts(&self.round["silent"]);
         let mut total = vec![W::wrap(0); count(&self.round["length"])];
@@ -153,7 +153,7 @@ impl<'a> Played<'a> {
         }
     }
 
-    /// Closes the round with all helpers that are not away; gives the masks to be taken off.
+    /// Runs the unmasking phase with the helpers that are online, and returns the masks to remove.
     fn open(&mut self) -> Masks {
         let sealed: BTreeMap<usize, Sealed<'_>> =
             self.sealed.iter().map(|(at, bytes)| (*at, Sealed::read(&self.circle, bytes).unwrap())).collect();
@@ -204,7 +204,7 @@ impl<'a> Played<'a> {
     }
 }
 
-/// Plays a round from its first upload to the sum.
+/// Runs a round from the first upload to the unmasked sum.
 fn play<W: Integer>(round: &Value) {
     let mut played = Played::new(round);
     let circle = &played.circle;
@@ -213,7 +213,7 @@ fn play<W: Integer>(round: &Value) {
     assert_eq!(hex(circle.id()), round["circle"]);
     let mut sum = played.upload::<W>();
     assert_eq!(printed(&sum), texts(&round["masked_sum"]));
-    // In two parts, as threads take them.
+    // Unmask in two parts, as separate threads would.
     let masks = played.open();
     let (first, second) = sum.split_at_mut(3);
     masks.apply(3, second);
@@ -229,7 +229,7 @@ fn a_round_has_the_bytes_of_the_reference_from_the_first_key_to_the_sum() {
     }
 }
 
-/// What the two widths have in common for a test.
+/// Test operations common to 32-bit and 64-bit words.
 trait Integer: Word {
     fn wrap(value: i64) -> Self;
     fn unsigned(self) -> u64;
@@ -273,7 +273,7 @@ impl Integer for i64 {
     }
 }
 
-/// Words as the vectors have them.
+/// Formats words as they appear in the golden vectors.
 fn printed<W: Integer>(words: &[W]) -> Vec<String> {
     words.iter().map(|word| word.unsigned().to_string()).collect()
 }
