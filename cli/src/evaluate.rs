@@ -2,18 +2,21 @@
 //! for whom.
 
 use crate::{
-    by_class::{Class, by_class},
     exit::{Code, Failure},
     output,
     provider::AskedArgs,
     reading::Reading,
-    run::{self, weights::read_whole},
+    run::weights::read_whole,
+    run_file::read_spec,
     scoring::{failed, log_odds, outputs, schema_of},
-    simulate::{DataArg, Library},
     table,
 };
 use data::Dataset;
 use engine::{Model, load_safetensors};
+use experiments::{
+    by_class::{Class, by_class},
+    sweep::{DataArg, Library},
+};
 use page::confusion;
 use proto::spec::{
     ModelSpec,
@@ -90,7 +93,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if let Some(plot) = &args.plot {
         output::refuse_existing(plot, args.force)?;
     }
-    let (_, mut spec) = run::read_spec(&args.run)?;
+    let (_, mut spec) = read_spec(&args.run)?;
     if let ModelSpec::External(own) = &spec.model {
         let text = format!(
             "model `{}` is one of your own, whose network this program does not have: read the file with \
@@ -110,7 +113,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         // Whatever letters this text has.
         spec.data.schema = Some(TextSchema::plain().into());
     }
-    let mut library = Library::new(&args.data, args.examples, args.reading.keys()?);
+    let mut library = Library::new(&args.data, args.examples, args.reading.keys()?, output::note);
     let data = if args.rows.training {
         library.load(&spec)?.train
     } else {

@@ -1,6 +1,8 @@
 //! How a command ends: a closed list of exit codes, so that scripts can tell a wrong file from an
 //! absent coordinator from a run that failed.
 
+use benchmarks::BenchmarkError;
+use experiments::ExperimentError;
 use std::{fmt, process::ExitCode};
 
 /// The list, as `starling --help` prints it.
@@ -90,6 +92,80 @@ impl From<page::plot::PlotError> for Failure {
             page::plot::PlotError::Nothing(_) => Self::new(Code::Failed, error),
             page::plot::PlotError::Library(_) => Self::internal(error),
         }
+    }
+}
+
+impl From<ExperimentError> for Failure {
+    fn from(error: ExperimentError) -> Self {
+        use experiments::FailureKind;
+
+        let code = match error.kind {
+            FailureKind::Failed => Code::Failed,
+            FailureKind::Usage => Code::Usage,
+            FailureKind::Data => Code::Data,
+            FailureKind::NotFound => Code::NotFound,
+            FailureKind::Internal => Code::Internal,
+            FailureKind::Create => Code::Create,
+            FailureKind::Unfinished => Code::Unfinished,
+            FailureKind::Interrupted => Code::Interrupted,
+        };
+        Self { code, message: error.message }
+    }
+}
+
+/// Carries the failure of a callback through the `experiments` crate. No callback fails with a code that the crate lacks.
+impl From<Failure> for ExperimentError {
+    fn from(failure: Failure) -> Self {
+        use experiments::FailureKind;
+
+        let kind = match failure.code {
+            Code::Failed | Code::Exhausted | Code::Unavailable | Code::Denied => FailureKind::Failed,
+            Code::Usage => FailureKind::Usage,
+            Code::Data => FailureKind::Data,
+            Code::NotFound => FailureKind::NotFound,
+            Code::Internal => FailureKind::Internal,
+            Code::Create => FailureKind::Create,
+            Code::Unfinished => FailureKind::Unfinished,
+            Code::Interrupted => FailureKind::Interrupted,
+        };
+        Self { kind, message: failure.message }
+    }
+}
+
+impl From<BenchmarkError> for Failure {
+    fn from(error: BenchmarkError) -> Self {
+        use benchmarks::FailureKind;
+
+        let code = match error.kind {
+            FailureKind::Failed => Code::Failed,
+            FailureKind::Usage => Code::Usage,
+            FailureKind::NotFound => Code::NotFound,
+            FailureKind::Unavailable => Code::Unavailable,
+            FailureKind::Internal => Code::Internal,
+            FailureKind::Create => Code::Create,
+            FailureKind::Interrupted => Code::Interrupted,
+        };
+        Self { code, message: error.message }
+    }
+}
+
+/// Carries the failure of a callback through the `benchmarks` crate. No callback fails with a code that the crate lacks.
+impl From<Failure> for BenchmarkError {
+    fn from(failure: Failure) -> Self {
+        use benchmarks::FailureKind;
+
+        let kind = match failure.code {
+            Code::Failed | Code::Exhausted | Code::Data | Code::Unfinished | Code::Denied => {
+                FailureKind::Failed
+            }
+            Code::Usage => FailureKind::Usage,
+            Code::NotFound => FailureKind::NotFound,
+            Code::Unavailable => FailureKind::Unavailable,
+            Code::Internal => FailureKind::Internal,
+            Code::Create => FailureKind::Create,
+            Code::Interrupted => FailureKind::Interrupted,
+        };
+        Self { kind, message: failure.message }
     }
 }
 

@@ -6,7 +6,6 @@
 mod audit;
 mod backup;
 mod bench;
-mod by_class;
 mod ca;
 mod client;
 mod compare;
@@ -42,6 +41,7 @@ mod relay;
 mod renewal;
 mod rule;
 mod run;
+mod run_file;
 #[cfg(test)]
 mod samples;
 mod schema;

@@ -1,7 +1,8 @@
 //! A child process with a name and a log file: started, asked to stop, never left behind.
 
+pub(crate) use page::process::{available_memory, cpu_seconds, peak_memory};
+
 use crate::exit::{Code, Failure};
-pub(crate) use page::process::{available_memory, cpu_seconds, open_files, peak_memory, resident_memory};
 use std::{
     path::{Path, PathBuf},
     process::ExitStatus,
@@ -100,12 +101,6 @@ pub(crate) fn tail(log: &Path) -> String {
         return "  (empty)".to_owned();
     }
     last.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
-}
-
-/// Lets this process' [`peak_memory`] start again at its present size, where the kernel can.
-pub(crate) fn forget_peak() {
-    // Without it the peak is that of the whole life: too large, never too small.
-    let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
 
 #[cfg(test)]

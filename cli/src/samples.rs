@@ -1,6 +1,6 @@
 //! Every file in deploy/ is what the program reads, and the annotated ones leave no key out.
 
-use crate::{config::Layers, coordinator, exit::Failure, relay, run, worker};
+use crate::{config::Layers, coordinator, exit::Failure, relay, run_file::read_spec, worker};
 use identity::{Fingerprint, Token};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ fn check(file: &Path) -> Result<(), Failure> {
         }
         Some("relay") => relay::configure(&Layers::read(file)?).map(drop),
         Some("peer") => crate::peer::configure(&Layers::read(file)?).map(drop),
-        Some("run") => run::read_spec(file).map(drop),
+        Some("run") => read_spec(file).map(drop),
         _ => Err(Failure::usage("nothing reads a file of this name")),
     }
 }
@@ -87,9 +87,9 @@ fn annotated_samples_have_every_key() {
     assert_explains("samples/worker.toml", &serde_json::to_value(config).unwrap(), &[]);
     let peer: ::worker::peer::Config = Layers::read(&deploy("samples/peer.toml")).unwrap().extract().unwrap();
     assert_explains("samples/peer.toml", &serde_json::to_value(peer).unwrap(), &["digits"]);
-    let (_, spec) = run::read_spec(&deploy("samples/run-decentralised.toml")).unwrap();
+    let (_, spec) = read_spec(&deploy("samples/run-decentralised.toml")).unwrap();
     let topology = serde_json::to_value(spec.topology.unwrap()).unwrap();
     assert_explains("samples/run-decentralised.toml", &topology, &[]);
-    let (_, spec) = run::read_spec(&deploy("samples/run.toml")).unwrap();
+    let (_, spec) = read_spec(&deploy("samples/run.toml")).unwrap();
     assert_explains("samples/run.toml", &serde_json::to_value(spec).unwrap(), &[]);
 }

@@ -1,24 +1,11 @@
-//! How far aggregation is from what memory allows: the coordinator's fixed-point fold against a pass
-//! that moves the same bytes (reads the update, reads and writes the sum) and computes nothing but an
-//! integer addition. Both run in turns, in this process, on all cores.
+//! `starling bench aggregate`: arguments and output of the aggregation benchmark.
 
-use super::round::Size;
-use crate::{
-    exit::{Code, Failure},
-    output, process, table,
+use crate::{exit::Failure, output};
+use benchmarks::{
+    Size,
+    aggregate::{self, AggregateOptions, AggregateReport},
 };
-use algorithms::{
-    fold::{Accumulator, Fold, Scale, UploadFacts, Weighting},
-    seed,
-};
-use rayon::prelude::*;
 use serde_json::json;
-use std::{hint::black_box, time::Instant};
-
-const FOLD: Fold = Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One };
-const FACTS: UploadFacts = UploadFacts { examples: 600, steps: 12, lr: 0.05 };
-/// Scalars of a block, as in the coordinator's fold: 256 KiB of sum and update together.
-const BLOCK: usize = 16 * 1024;
 
 /// Folds updates into an accumulator and compares with a plain pass over the same memory.
 ///
@@ -40,36 +27,16 @@ pub(crate) struct Args {
     json: bool,
 }
 
+impl Args {
+    fn options(&self) -> AggregateOptions {
+        AggregateOptions { updates: self.updates, parameters: self.parameters, repeats: self.repeats }
+    }
+}
+
 /// Measures and prints.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
-    let size = args.parameters.get() as usize;
-    let needed = size as u64 * (16 + 2 * 4);
-    if process::available_memory().is_some_and(|available| needed > available / 10 * 9) {
-        let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
-        return Err(Failure::new(Code::Failed, message));
-    }
-    // Two different updates, in turns: one alone could stay in the cache if it is small.
-    let updates: Vec<Vec<f32>> = (0..2).map(|u| noise(size, u)).collect();
-    let mut accumulators = [Accumulator::new(FOLD, size)];
-    let mut plain = vec![0_i64; size];
-    let mut fold = Vec::new();
-    let mut pass = Vec::new();
-    for _ in 0..=args.repeats {
-        let began = Instant::now();
-        for turn in 0..usize::from(args.updates) {
-            coordinator::fold(&mut accumulators, &[("delta", size)], &updates[turn % 2], &FACTS);
-        }
-        fold.push(began.elapsed().as_secs_f64());
-        let began = Instant::now();
-        for turn in 0..usize::from(args.updates) {
-            add(&mut plain, &updates[turn % 2]);
-        }
-        pass.push(began.elapsed().as_secs_f64());
-    }
-    black_box((&accumulators, &plain));
-    let fold = median(&mut fold[1..]);
-    let pass = median(&mut pass[1..]);
-    let rate = size as f64 * f64::from(args.updates) * 20.0 / fold / 1e9;
+    let AggregateReport { fold, pass, rate } = aggregate::measure(&args.options())?;
+    let size = args.parameters.get();
     if args.json {
         return output::line(json!({
             "updates": args.updates,
@@ -88,22 +55,4 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
         pass * 1e3,
         fold / pass
     ))
-}
-
-fn noise(size: usize, update: u64) -> Vec<f32> {
-    (0..size as u64).map(|i| (seed::unit(seed::mix(i ^ (update << 40))) as f32 - 0.5) * 0.01).collect()
-}
-
-/// The plain pass: reads the update, reads and writes the sums, adds integers.
-fn add(sum: &mut [i64], update: &[f32]) {
-    sum.par_chunks_mut(BLOCK).zip(update.par_chunks(BLOCK)).for_each(|(sum, update)| {
-        for (sum, x) in sum.iter_mut().zip(update) {
-            *sum = sum.wrapping_add(i64::from(x.to_bits()));
-        }
-    });
-}
-
-fn median(seconds: &mut [f64]) -> f64 {
-    seconds.sort_by(f64::total_cmp);
-    seconds[seconds.len() / 2]
 }

@@ -1,17 +1,16 @@
-//! How long a round of gossip takes and what travels, when nobody trains: real peers over TLS, model kind
-//! `flat`. The first two rounds are not counted: connections open, and memory is touched for the first time.
+//! `starling bench gossip`: arguments and output of the benchmark with real peers.
 
-use super::round::Size;
 use crate::{
     exit::Failure,
     life, output,
     peer::fleet::{PeersPlan, metrics, name},
     process, table,
 };
-use serde_json::{Value, json};
-
-/// Rounds before those that are measured.
-const WARM: u64 = 2;
+use benchmarks::{
+    Size,
+    gossip::{self, GossipOptions, PeerMeasurements},
+};
+use std::path::Path;
 
 /// Measures seconds and traffic of a gossip round between real peers over TLS, without training.
 ///
@@ -40,6 +39,17 @@ pub(crate) struct Args {
     json: bool,
 }
 
+impl Args {
+    fn options(&self) -> GossipOptions {
+        GossipOptions {
+            peers: self.peers,
+            topology: self.topology.clone(),
+            algorithm: self.algorithm.clone(),
+            rounds: self.rounds,
+        }
+    }
+}
+
 /// Measures all sizes and prints them.
 pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     let mut rows = Vec::new();
@@ -47,7 +57,9 @@ pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
         if !args.json {
             output::note(format!("measuring {} peers with {} parameters", args.peers, size.get()));
         }
-        let found = life::interruptible(one(args, size.get())).await?;
+        let peers = async |folder: &Path, run| Ok(run_peers(folder, args.peers.into(), run).await?);
+        let measured = async { Ok(gossip::one(&args.options(), size.get(), peers).await?) };
+        let found = life::interruptible(measured).await?;
         if args.json {
             output::line(&found)?;
         }
@@ -73,22 +85,9 @@ pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     output::line(table::table(&heading, &rows))
 }
 
-async fn one(args: &Args, parameters: u64) -> Result<Value, Failure> {
-    let folder = tempfile::tempdir().map_err(Failure::internal)?;
-    let peers = usize::from(args.peers);
-    let rounds = args.rounds + WARM;
-    // A share that is still on its way, or being stored, is not to be sent again. The first round waits as long for
-    // peers that were not listening yet.
-    let retry = (parameters / 500).clamp(500 * u64::from(args.peers), 600_000);
-    let run = format!(
-        "name = \"bench\"\nmode = \"decentralised\"\nrounds = {rounds}\n[model]\nkind = \"flat\"\n\
-         parameters = {parameters}\n[data]\nname = \"none\"\n[algorithm]\nkind = \"{}\"\n[evaluation]\nevery = 0\n\
-         [topology]\nkind = \"{}\"\nnodes = {peers}\nretry_ms = {retry}\n",
-        args.algorithm, args.topology
-    );
-    let spec = proto::spec::RunSpec::from_toml(&run).map_err(Failure::usage)?;
-    let report = spec.mixing().map_err(Failure::usage)?.report(rounds);
-    let mut fleet = PeersPlan { folder: folder.path(), peers, run, data: None }.start()?;
+/// Runs the peers as child processes until the run ends.
+async fn run_peers(folder: &Path, peers: usize, run: String) -> Result<PeerMeasurements, Failure> {
+    let mut fleet = PeersPlan { folder, peers, run, data: None }.start()?;
     let ids = fleet.ids();
     let cpu = |ids: &[u32]| ids.iter().filter_map(|id| process::cpu_seconds(*id)).sum::<f64>();
     let finished = fleet.finished(|_, _| {}).await;
@@ -96,21 +95,6 @@ async fn one(args: &Args, parameters: u64) -> Result<Value, Failure> {
     let peak = ids.iter().filter_map(|id| process::peak_memory(*id)).max();
     fleet.stop().await?;
     finished?;
-    let lines = metrics(&folder.path().join(name(0)))?;
-    let sorted = |key: &str| {
-        let counted = lines.iter().filter(|line| line["round"].as_u64() >= Some(WARM));
-        let mut values: Vec<f64> = counted.filter_map(|line| line[key].as_f64()).collect();
-        values.sort_by(f64::total_cmp);
-        values
-    };
-    let seconds = sorted("seconds");
-    let sent = sorted("bytes_sent");
-    let median = |values: &[f64]| values.get(values.len() / 2).copied();
-    Ok(json!({
-        "peers": peers, "parameters": parameters, "topology": args.topology, "algorithm": args.algorithm,
-        "rounds": seconds.len(), "seconds_median": median(&seconds), "seconds_min": seconds.first(),
-        "seconds_max": seconds.last(), "bytes_sent": median(&sent),
-        "bytes_expected": report.bytes.per_parameter * parameters as f64 + report.bytes.fixed,
-        "cpu_seconds": spent / rounds as f64, "peak_bytes": peak,
-    }))
+    let lines = metrics(&folder.join(name(0)))?;
+    Ok(PeerMeasurements { cpu_seconds: spent, peak_bytes: peak, metrics: lines })
 }

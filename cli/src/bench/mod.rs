@@ -1,16 +1,14 @@
 //! `starling bench …`: measurements with the real thing, one file each.
 
 mod aggregate;
+mod cluster;
 mod connections;
-mod crowd;
 mod gossip;
 mod kernels;
-mod limit;
 mod mixing;
 mod privacy;
 mod relay;
 mod round;
-mod rounds;
 mod rule;
 mod secure;
 mod simulate;

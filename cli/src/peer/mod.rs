@@ -8,7 +8,9 @@ use crate::{
     config::Layers,
     daemon::Daemon,
     exit::{Code, Failure},
-    life, missing, notify, output, run, table,
+    life, missing, notify, output, run,
+    run_file::read_spec,
+    table,
     worker::parent,
 };
 use ::worker::{Trainers, peer as node};
@@ -118,7 +120,7 @@ fn serve(args: &Serve) -> Result<(), Failure> {
     let layers = layers.flag("weights", args.weights.as_ref());
     let layers = layers.flag("until_done", args.until_done.then_some(true));
     let config = configure(&layers)?;
-    let (_, spec) = run::read_spec(&config.run)?;
+    let (_, spec) = read_spec(&config.run)?;
     missing::warn(&config.datasets);
     let stop = CancellationToken::new();
     let parent = parent::find(args.model.as_ref(), &stop)?;

@@ -9,6 +9,7 @@ use crate::{
 };
 use ::worker::provider::Patient;
 use engine::Answers;
+use experiments::sweep::Respondent;
 use page::table::count;
 use proto::spec::{ModelSpec, Queries, RunSpec};
 use std::{path::PathBuf, sync::Arc};
@@ -21,14 +22,6 @@ pub(crate) struct AskedArgs {
     /// A worker's configuration, whose [provider.NAME] is asked for each example and paid for it, if the model is a prompt
     #[arg(long, value_name = "FILE", conflicts_with = "provider")]
     worker_config: Option<PathBuf>,
-}
-
-/// Whoever answers, and which one it is.
-#[derive(Debug, Clone)]
-pub(crate) struct Respondent {
-    pub(crate) answers: Arc<dyn Answers>,
-    /// Digest of a saved model, or the provider's name.
-    pub(crate) version: String,
 }
 
 impl AskedArgs {

@@ -2,7 +2,8 @@
 
 use crate::{
     exit::{Code, Failure},
-    run::{self, weights::read_whole},
+    run::weights::read_whole,
+    run_file::read_spec,
 };
 use engine::{Frozen, read_notes};
 use proto::spec::ModelSpec;
@@ -45,7 +46,7 @@ pub(crate) fn read(file: &Path, run: Option<&Path>, flag: &str) -> Result<(Froze
     let damaged = |error: &dyn std::fmt::Display| Failure::new(Code::Data, format!("{shown}: {error}"));
     let notes = read_notes(&bytes).map_err(|error| damaged(&error))?;
     let network: ModelSpec = match (run, notes.get("network")) {
-        (Some(run), _) => run::read_spec(run)?.1.model,
+        (Some(run), _) => read_spec(run)?.1.model,
         (None, Some(network)) => serde_json::from_str(network).map_err(|error| damaged(&error))?,
         (None, None) => {
             let text = format!(

@@ -5,7 +5,7 @@ mod frozen;
 mod grpc;
 mod price;
 
-pub(crate) use asked::{AskedArgs, Respondent};
+pub(crate) use asked::AskedArgs;
 use frozen::read;
 pub(crate) use price::note_of_run;
 

@@ -2,21 +2,17 @@
 
 mod allow;
 mod list;
-mod python;
-mod rust;
-mod trial;
-
-pub(crate) use python::OwnRules;
 
 use crate::{
     client::{Operator, Remote},
     exit::{Code, Failure},
     life, output,
-    run::read_spec,
+    run_file::read_spec,
 };
 use ::worker::rules::{digest, peer_digest};
 use algorithms::own::{self, PeerProgram, Program};
 use clap::Subcommand;
+use experiments::rule::{OwnRules, rust, trial};
 use proto::{digest::Digest, spec::RunSpec};
 use serde_json::json;
 use std::path::{Path, PathBuf};

@@ -18,7 +18,7 @@ use crate::{
     life, output, plot,
     privacy::warn_of_run,
     provider::note_of_run,
-    rule::OwnRules,
+    run_file::read_spec,
 };
 use clap::Subcommand;
 use proto::{
@@ -194,19 +194,6 @@ async fn answer(what: What) -> Result<(), Failure> {
     }
 }
 
-/// Reads and checks a run file; what is wrong is found here rather than far away.
-pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), Failure> {
-    let mut text = output::read_settings(file)?;
-    // What is no TOML is explained below.
-    if let Ok(mut table) = text.parse::<toml::Table>()
-        && OwnRules::beside(file).fill_in(&mut table)?
-    {
-        text = toml::to_string(&table).map_err(Failure::internal)?;
-    }
-    let spec = RunSpec::from_toml(&text);
-    spec.map(|spec| (text, spec)).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))
-}
-
 /// Weights that a submitted run begins with.
 enum Begins {
     /// Weights that the run file gives.
@@ -327,7 +314,6 @@ async fn draw(one: &One, to: &Output) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Code;
 
     #[test]
     fn an_extension_says_what_becomes_of_the_learning_rate() {
@@ -340,17 +326,5 @@ mod tests {
         assert_eq!(of(""), None);
         let note = of("schedule={kind='cosine'}\n").unwrap();
         assert!(note.contains("after round 5") && note.contains("in round 3 and is"), "{note}");
-    }
-
-    #[test]
-    fn a_run_file_is_checked_before_it_travels() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("run.toml");
-        std::fs::write(&file, "name = \"a\"\nrouns = 3\n[model]\nkind = \"linear\"\n[data]\nname = \"d\"\n")
-            .unwrap();
-        let failure = read_spec(&file).unwrap_err();
-        assert_eq!(failure.code, Code::Usage);
-        assert!(failure.message.contains("run.toml") && failure.message.contains("`rounds`"), "{failure}");
-        assert_eq!(read_spec(&folder.path().join("none.toml")).unwrap_err().code, Code::NotFound);
     }
 }

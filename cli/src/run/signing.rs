@@ -2,12 +2,12 @@
 //!
 //! What is signed always comes from the submitter's own file, never from the coordinator.
 
-use super::read_spec;
 use crate::{
     client::{Operator, Remote},
     describe,
     exit::{Code, Failure},
     output,
+    run_file::read_spec,
 };
 use identity::SigningKey;
 use proto::{

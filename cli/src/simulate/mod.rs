@@ -1,36 +1,27 @@
 //! `starling simulate`: hundreds to a hundred thousand virtual clients in this process, one run or a
 //! sweep, with the machines and the engine that daemons have.
 
-mod claims;
-pub(crate) mod clients;
-mod data;
 mod forget;
+mod host;
 mod list;
-mod own;
 mod peers;
-mod point;
-mod points;
 mod report;
-mod settings;
-mod sweep;
-mod turns;
-
-pub(crate) use data::{DataArg, Library};
-pub(crate) use point::is_unfinished;
 
 use crate::{
-    compare,
     exit::{Code, Failure},
     output,
     privacy::warn_of_run,
     provider::AskedArgs,
     reading::Reading,
-    rule::OwnRules,
 };
 use engine::cuda::{Choice, Placement, Precision};
+use experiments::{
+    compare,
+    rule::OwnRules,
+    sweep::{self, DataArg, Point, Seeds, Set, Sweep, SweepOptions},
+};
 use report::report;
 use std::{path::PathBuf, time::Duration};
-use sweep::{Point, Seeds, Set, Sweep};
 
 /// Trains with virtual clients in this process; sweeps over settings and seeds.
 ///
@@ -123,9 +114,26 @@ impl Args {
         if self.threads == 0 { cores() } else { self.threads }
     }
 
-    /// Folder that a point is written to.
-    fn folder(&self, points: &[Point], at: usize) -> PathBuf {
-        if points.len() > 1 { self.out.join(&points[at].name) } else { self.out.clone() }
+    fn options(&self, placement: Placement) -> Result<SweepOptions, Failure> {
+        Ok(SweepOptions {
+            data: self.data.clone(),
+            table_keys: self.reading.keys()?,
+            examples: self.examples,
+            model: self.model.clone(),
+            processes: self.processes,
+            threads: self.threads(),
+            placement,
+            parallel: self.parallel,
+            time_limit: self.time_limit,
+            out: self.out.clone(),
+            checkpoint: self.checkpoint,
+            state_memory: self.state_memory,
+            reproducible_noise: self.reproducible_noise,
+            only: self.only.clone(),
+            quiet: self.json,
+            notify: output::note,
+            progress: host::progress_bar,
+        })
     }
 }
 
@@ -162,17 +170,19 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
             output::note(format!("warning: {warning}"));
         }
     }
+    let options = args.options(placement)?;
     if let Some(client) = &args.forget.client {
-        return forget::main(client, args, &sweep, &placement);
+        return forget::main(client, args, &sweep, &options);
     }
     let many = sweep.points.len() > 1;
-    let outcome = points::run(&sweep, args, &placement, &mut |summary| report(summary, args.json, many))?;
+    let outcome = sweep::run(&sweep, &options, args, &mut |summary| Ok(report(summary, args.json, many)?))?;
     let done = outcome.folders.len();
     if many && done > 0 {
-        let compared = compare::Comparison::read(&outcome.folders)?;
+        let compared = compare::Comparison::read(&outcome.folders, output::note)?;
         let plot = args.out.join("comparison.svg");
         // Runs that are not evaluated have nothing to draw.
-        let drawn = compare::svg(&compared, compare::What::HeldOut, None)
+        let drawn = compare::svg(&compared, compare::AccuracyCurve::HeldOut, None)
+            .map_err(Failure::from)
             .and_then(|picture| output::write_file(&plot, true, &[picture.as_bytes()]))
             .map(|()| format!("\n\n{}", plot.display()));
         if !args.json {
@@ -188,76 +198,12 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         };
         output::note(text);
     }
-    whole(&outcome)
-}
-
-/// Fails if a point of a sweep failed, or is not finished.
-fn whole(outcome: &points::Outcome) -> Result<(), Failure> {
-    let points::Outcome { folders, left, elsewhere, failed, interrupted } = outcome;
-    let total = folders.len() + left + elsewhere + failed.len();
-    let sum = format!(
-        "{} of {total} points failed; the same command tries them once more:{}",
-        failed.len(),
-        reasons(failed)
-    );
-    if *left > 0 {
-        let (code, why) = match interrupted {
-            Some(signal) => (Code::Interrupted, *signal),
-            None => (Code::Unfinished, "time is up"),
-        };
-        let done = folders.len();
-        let state = match total {
-            1 => "the simulation is not finished".to_owned(),
-            _ => format!("{done} of {total} points are finished"),
-        };
-        let text = format!("{why}: {state}; give the same command to go on");
-        return Err(Failure::new(code, if failed.is_empty() { text } else { format!("{text}\n{sum}") }));
-    }
-    let Some((_, Failure { code: first, .. })) = failed.first() else { return Ok(()) };
-    let is_one = failed.iter().all(|(_, failure)| failure.code == *first);
-    Err(Failure::new(if is_one { *first } else { Code::Failed }, sum))
-}
-
-/// Each reason, and below it the points that failed by it.
-fn reasons(failed: &[(String, Failure)]) -> String {
-    let mut reasons: Vec<(&str, String)> = Vec::new();
-    for (point, Failure { message, .. }) in failed {
-        let line = format!("\n    {point}");
-        match reasons.iter_mut().find(|(known, _)| known == message) {
-            Some((_, points)) => points.push_str(&line),
-            None => reasons.push((message, line)),
-        }
-    }
-    reasons.iter().map(|(why, points)| format!("\n  {why}:{points}")).collect::<Vec<_>>().concat()
+    Ok(sweep::whole(&outcome)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn outcome(left: usize, failed: &[(&str, Code, &str)]) -> points::Outcome {
-        let failed = failed.iter().map(|(point, code, why)| ((*point).to_owned(), Failure::new(*code, why)));
-        points::Outcome {
-            folders: vec!["a".into()],
-            left,
-            elsewhere: 1,
-            failed: failed.collect(),
-            interrupted: None,
-        }
-    }
-
-    #[test]
-    fn a_sweep_ends_with_what_is_true_of_its_points() {
-        let (one, other) = (("lr=9", Code::Failed, "it diverged"), ("lr=x", Code::Usage, "no number"));
-        for (left, failed, code) in [
-            (0, vec![], None),
-            (0, vec![other], Some(Code::Usage)),
-            (0, vec![one, other], Some(Code::Failed)),
-            (1, vec![other], Some(Code::Unfinished)),
-        ] {
-            assert_eq!(whole(&outcome(left, &failed)).err().map(|failure| failure.code), code, "{failed:?}");
-        }
-    }
 
     #[test]
     fn a_time_limit_is_any_number_of_seconds() {
@@ -272,12 +218,5 @@ mod tests {
         ] {
             assert_eq!(seconds(text).ok(), want, "{text}");
         }
-    }
-
-    #[test]
-    fn points_that_failed_alike_share_a_reason() {
-        let failed = [("a", Code::Failed, "why"), ("b", Code::Usage, "else"), ("c", Code::Failed, "why")];
-        let text = whole(&outcome(0, &failed)).unwrap_err().message;
-        assert!(text.ends_with(":\n  why:\n    a\n    c\n  else:\n    b"), "{text}");
     }
 }

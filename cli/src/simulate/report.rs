@@ -1,10 +1,10 @@
 //! Summary of a finished point for people: only what was measured.
 
-use super::{clients, peers};
-use crate::{
+use super::peers;
+use crate::{exit::Failure, output, table};
+use experiments::{
     by_class::{Class, mean},
-    exit::Failure,
-    output, table,
+    sweep::clients,
 };
 use serde_json::{Value, json};
 

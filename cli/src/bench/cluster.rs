@@ -1,0 +1,124 @@
+//! Runs the coordinator, workers and relays of a benchmark as child processes of this binary.
+
+use crate::{
+    client::Operator,
+    exit::Failure,
+    fleet::{Fleet, FleetPlan, read_address},
+    life, loopback,
+    process::Process,
+    run::{self, Logged, RunNotice},
+};
+use benchmarks::{BenchmarkError, Cluster, ClusterPlan};
+use proto::event::{Metrics, RunEvent};
+use serde::Serialize;
+use std::path::PathBuf;
+
+/// The processes of one benchmark.
+pub(super) struct LocalCluster {
+    plan: FleetPlan,
+    fleet: Fleet,
+    relays: Vec<Process>,
+    operator: Option<Operator>,
+}
+
+impl Cluster for LocalCluster {
+    fn raise_file_limit() -> u64 {
+        life::raise_file_limit()
+    }
+
+    async fn interruptible<T>(
+        work: impl Future<Output = Result<T, BenchmarkError>>,
+    ) -> Result<T, BenchmarkError> {
+        Ok(life::interruptible(async { Ok(work.await?) }).await?)
+    }
+
+    async fn start(plan: &ClusterPlan) -> Result<Self, BenchmarkError> {
+        let ClusterPlan { folder, workers, data, tls } = plan.clone();
+        let plan = FleetPlan { folder, workers, data, tls };
+        let fleet = Fleet::start(&plan).await?;
+        Ok(Self { plan, fleet, relays: Vec::new(), operator: None })
+    }
+
+    async fn start_relay(&mut self, name: &str) -> Result<String, BenchmarkError> {
+        let (relay, address) = start_relay(&self.plan, name, self.url()).await?;
+        self.relays.push(relay);
+        Ok(format!("http://{address}"))
+    }
+
+    fn url(&self) -> &str {
+        &self.fleet.target().coordinator
+    }
+
+    fn ids(&self) -> (Option<u32>, Vec<u32>) {
+        self.fleet.ids()
+    }
+
+    fn peak_memory(&self) -> (Option<u64>, Option<u64>) {
+        self.fleet.peak_memory()
+    }
+
+    async fn connected_workers(&mut self) -> Result<usize, BenchmarkError> {
+        let operator = match &mut self.operator {
+            Some(operator) => operator,
+            None => self.operator.insert(Operator::connect(self.fleet.target()).await?),
+        };
+        Ok(operator.workers().await?.iter().filter(|worker| worker.connected).count())
+    }
+
+    async fn submit(&self, spec: String) -> Result<String, BenchmarkError> {
+        Ok(Operator::connect(self.fleet.target()).await?.submit(spec).await?.id)
+    }
+
+    async fn follow(
+        &mut self,
+        run: &str,
+        mut on_round: impl FnMut(&Metrics) -> Result<(), BenchmarkError>,
+    ) -> Result<(), BenchmarkError> {
+        let each = |notice: RunNotice<'_>| match notice {
+            RunNotice::Event(Logged { event: Some(RunEvent::RoundMetrics { metrics }), .. }) => {
+                Ok(on_round(metrics)?)
+            }
+            _ => Ok(()),
+        };
+        let ended = self.fleet.follow(run, each).await?;
+        Ok(run::verdict(run, &ended)?)
+    }
+
+    async fn stop(self) -> Result<(), BenchmarkError> {
+        drop(self.operator);
+        for relay in self.relays {
+            relay.ask_to_stop();
+            relay.wait().await?;
+        }
+        Ok(self.fleet.stop().await?)
+    }
+}
+
+/// Configuration of a relay.
+#[derive(Serialize)]
+struct RelayFile<'a> {
+    name: &'a str,
+    coordinator: &'a str,
+    listen: &'a str,
+    plaintext: bool,
+    data_dir: PathBuf,
+}
+
+async fn start_relay(plan: &FleetPlan, name: &str, above: &str) -> Result<(Process, String), Failure> {
+    let address = plan.folder.join(format!("{name}.address"));
+    let file = RelayFile {
+        name,
+        coordinator: above,
+        listen: "127.0.0.1:0",
+        plaintext: true,
+        data_dir: plan.folder.join(name),
+    };
+    let more = ["--address-file", loopback::text_of(&address)?];
+    let mut relay = loopback::start(&plan.folder, "relay", name, &file, &more, None)?;
+    let address = tokio::select! {
+        biased;
+        dead = relay.died() => return Err(dead),
+        address = read_address(&address) => address?,
+    };
+    Ok((relay, address))
+}

@@ -1,0 +1,197 @@
+//! `starling privacy audit`: arguments and output of the empirical privacy audit.
+
+use super::setting::{bounded, delta, show};
+use crate::{
+    exit::{Code, Failure},
+    output,
+};
+use clap::ValueEnum;
+use experiments::audit::{self, AuditOptions, AuditReport, AuditedMechanism, InjectedFault};
+use indicatif::ProgressBar;
+use privacy::{NoiseMultiplier, Probability};
+use serde_json::json;
+
+/// Audits a mechanism: a lower bound on its ε from what an attacker tells apart, against the ε that is
+/// claimed.
+///
+/// Each run is simulated with and without a canary (`local`: with it or its opposite), by the code that real
+/// runs use; the attacker adds up the log-likelihood ratios of its rounds. The bound holds with the
+/// --confidence; one above the claim proves the claim false, and the command fails. One below proves nothing.
+///
+/// With --one-run a whole training run of a simulated federation is attacked, once: canaries (clients, or records
+/// with `dp-sgd`) are each put in or left out by a coin, and guessed from the model that comes out of it. The
+/// claim is then what the run's ledger says.
+///
+/// JSON: one object with mechanism, noise_multiplier, sampling_rate, rounds, delta, trials, confidence, mutation,
+/// claimed_epsilon, epsilon_at_least, claimed_mu and mu_at_least (null with sampling), violated; with --one-run
+/// canaries, included, guesses and right instead of trials.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct Args {
+    /// Mechanism to attack
+    #[arg(long, value_enum, default_value = "central")]
+    mechanism: Kind,
+    /// Standard deviation of the noise over the norm of one contribution
+    #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
+    noise_multiplier: NoiseMultiplier,
+    /// Probability of each unit to take part in a round (`central`), of each record in a step (`dp-sgd`)
+    #[arg(long, value_name = "Q", default_value = "1", value_parser = bounded::<Probability>)]
+    sampling_rate: Probability,
+    /// Rounds of a run
+    #[arg(long, value_name = "T", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    rounds: u32,
+    /// δ of the claim
+    #[arg(long, default_value = "1e-5", value_parser = delta)]
+    delta: f64,
+    /// An ε that someone claims, instead of the accountants'
+    #[arg(long, value_name = "EPSILON")]
+    claimed: Option<f64>,
+    /// Runs with and runs without the canary
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(20..=10_000_000))]
+    trials: u32,
+    /// Attacks one training run with many canaries instead of many runs with one
+    #[arg(long, conflicts_with = "trials")]
+    one_run: bool,
+    /// Canaries of --one-run
+    #[arg(long, value_name = "N", default_value_t = 2_000, requires = "one_run",
+          value_parser = clap::value_parser!(u32).range(10..=100_000))]
+    canaries: u32,
+    /// How many of them are guessed, those of which the attacker is surest [default: a fifth]
+    #[arg(long, value_name = "N", requires = "one_run")]
+    guesses: Option<u32>,
+    /// Probability that the bound holds
+    #[arg(long, value_name = "P", default_value = "0.99", value_parser = confidence)]
+    confidence: Probability,
+    /// Breaks the mechanism on purpose, to see the audit catch it
+    #[arg(long, value_enum, default_value = "none")]
+    mutation: Mutation,
+    /// Seed of the simulation
+    #[arg(long, default_value_t = 0)]
+    seed: u64,
+    /// Prints JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+impl Args {
+    fn options(&self) -> AuditOptions {
+        AuditOptions {
+            mechanism: self.mechanism.into(),
+            noise_multiplier: self.noise_multiplier,
+            sampling_rate: self.sampling_rate,
+            rounds: self.rounds,
+            delta: self.delta,
+            claimed: self.claimed,
+            trials: self.trials,
+            one_run: self.one_run,
+            canaries: self.canaries,
+            guesses: self.guesses,
+            confidence: self.confidence,
+            mutation: self.mutation.into(),
+            seed: self.seed,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Kind {
+    /// Noise of the coordinator on each round's sum (DP-FedAvg)
+    Central,
+    /// Noise of the coordinator that is correlated over the rounds (DP-FTRL, square root)
+    DpFtrl,
+    /// Noise of a worker on each step (DP-SGD)
+    DpSgd,
+    /// Noise of a worker on its upload
+    Local,
+    /// Shares of discrete Gaussian noise, added up
+    DiscreteGaussianShares,
+    /// Shares of Skellam noise, added up
+    SkellamShares,
+}
+
+impl From<Kind> for AuditedMechanism {
+    fn from(value: Kind) -> Self {
+        match value {
+            Kind::Central => Self::Central,
+            Kind::DpFtrl => Self::DpFtrl,
+            Kind::DpSgd => Self::DpSgd,
+            Kind::Local => Self::Local,
+            Kind::DiscreteGaussianShares => Self::DiscreteGaussianShares,
+            Kind::SkellamShares => Self::SkellamShares,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Mutation {
+    /// The mechanism as it is
+    None,
+    /// Noise of half the standard deviation
+    HalfNoise,
+    /// The canary is not clipped
+    NoClip,
+}
+
+impl From<Mutation> for InjectedFault {
+    fn from(value: Mutation) -> Self {
+        match value {
+            Mutation::None => Self::None,
+            Mutation::HalfNoise => Self::HalfNoise,
+            Mutation::NoClip => Self::NoClip,
+        }
+    }
+}
+
+fn confidence(text: &str) -> Result<Probability, String> {
+    let confidence: Probability = bounded(text)?;
+    if confidence.get() < 1.0 {
+        Ok(confidence)
+    } else {
+        Err("expected a number above 0 and below 1".to_owned())
+    }
+}
+
+/// Runs the audit and prints its result.
+pub(crate) fn main(args: &Args) -> Result<(), Failure> {
+    // Draws itself on a terminal only.
+    let bar = if args.one_run { ProgressBar::hidden() } else { ProgressBar::new(2 * u64::from(args.trials)) };
+    let report = audit::run(&args.options(), &|| bar.inc(1))?;
+    bar.finish_and_clear();
+    print(args, report)
+}
+
+/// Prints, and fails if the claim does not hold.
+fn print(args: &Args, report: AuditReport) -> Result<(), Failure> {
+    let violated = report.is_violated();
+    let AuditReport { evidence: from, claim, proved, counts: mut told } = report;
+    let name = |value: Option<clap::builder::PossibleValue>| value.map(|value| value.get_name().to_owned());
+    if args.json {
+        let all = json!({
+            "mechanism": name(args.mechanism.to_possible_value()), "noise_multiplier": args.noise_multiplier,
+            "sampling_rate": args.sampling_rate, "rounds": args.rounds, "delta": args.delta,
+            "confidence": args.confidence, "mutation": name(args.mutation.to_possible_value()),
+            "claimed_epsilon": claim.epsilon, "epsilon_at_least": proved.epsilon,
+            "claimed_mu": claim.mu.map(privacy::Mu::get), "mu_at_least": claim.mu.map(|_| proved.mu),
+            "violated": violated,
+        });
+        for (key, value) in all.as_object().into_iter().flatten() {
+            told[key] = value.clone();
+        }
+        output::line(told)?;
+    } else {
+        output::line(format!(
+            "epsilon is at least {} at delta {:e}, with confidence {} from {from}; claimed: {}",
+            show(proved.epsilon),
+            args.delta,
+            args.confidence.get(),
+            show(claim.epsilon),
+        ))?;
+        if let Some(mu) = claim.mu {
+            output::line(format!("mu is at least {:.4}; claimed: {:.4}", proved.mu, mu.get()))?;
+        }
+    }
+    if violated {
+        let text = "the claim is false: the mechanism leaks more than its epsilon allows";
+        return Err(Failure::new(Code::Failed, text));
+    }
+    Ok(())
+}

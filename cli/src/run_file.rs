@@ -1,0 +1,37 @@
+//! Reads and validates a run file, for every command that takes one.
+
+use crate::{exit::Failure, output};
+use experiments::rule::OwnRules;
+use proto::spec::RunSpec;
+use std::path::Path;
+
+/// Reads and checks a run file; what is wrong is found here rather than far away.
+pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), Failure> {
+    let mut text = output::read_settings(file)?;
+    // What is no TOML is explained below.
+    if let Ok(mut table) = text.parse::<toml::Table>()
+        && OwnRules::beside(file).fill_in(&mut table)?
+    {
+        text = toml::to_string(&table).map_err(Failure::internal)?;
+    }
+    let spec = RunSpec::from_toml(&text);
+    spec.map(|spec| (text, spec)).map_err(|error| Failure::usage(format!("{}: {error}", file.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exit::Code;
+
+    #[test]
+    fn a_run_file_is_checked_before_it_travels() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("run.toml");
+        std::fs::write(&file, "name = \"a\"\nrouns = 3\n[model]\nkind = \"linear\"\n[data]\nname = \"d\"\n")
+            .unwrap();
+        let failure = read_spec(&file).unwrap_err();
+        assert_eq!(failure.code, Code::Usage);
+        assert!(failure.message.contains("run.toml") && failure.message.contains("`rounds`"), "{failure}");
+        assert_eq!(read_spec(&folder.path().join("none.toml")).unwrap_err().code, Code::NotFound);
+    }
+}

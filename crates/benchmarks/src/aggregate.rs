@@ -1,0 +1,90 @@
+//! How far aggregation is from what memory allows: the coordinator's fixed-point fold against a pass
+//! that moves the same bytes (reads the update, reads and writes the sum) and computes nothing but an
+//! integer addition. Both run in turns, in this process, on all cores.
+
+use crate::{BenchmarkError, FailureKind, Size, process};
+use algorithms::{
+    fold::{Accumulator, Fold, Scale, UploadFacts, Weighting},
+    seed,
+};
+use page::table;
+use rayon::prelude::*;
+use std::{hint::black_box, time::Instant};
+
+const FOLD: Fold = Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One };
+const FACTS: UploadFacts = UploadFacts { examples: 600, steps: 12, lr: 0.05 };
+/// Scalars of a block, as in the coordinator's fold: 256 KiB of sum and update together.
+const BLOCK: usize = 16 * 1024;
+
+/// Size of the aggregation benchmark.
+#[derive(Debug, Clone)]
+pub struct AggregateOptions {
+    /// Updates in a round.
+    pub updates: u16,
+    /// Scalars in an update.
+    pub parameters: Size,
+    /// Times that both are measured.
+    pub repeats: u16,
+}
+
+/// Median times for all updates of a round.
+#[derive(Debug, Clone, Copy)]
+pub struct AggregateReport {
+    /// Seconds of the fixed-point accumulation.
+    pub fold: f64,
+    /// Seconds of the plain pass over the same memory.
+    pub pass: f64,
+    /// Throughput of the accumulation, in GB/s.
+    pub rate: f64,
+}
+
+/// Times the accumulation and the plain pass alternately.
+pub fn measure(options: &AggregateOptions) -> Result<AggregateReport, BenchmarkError> {
+    let size = options.parameters.get() as usize;
+    let needed = size as u64 * (16 + 2 * 4);
+    if process::available_memory().is_some_and(|available| needed > available / 10 * 9) {
+        let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
+        return Err(BenchmarkError::new(FailureKind::Failed, message));
+    }
+    // Two different updates, in turns: one alone could stay in the cache if it is small.
+    let updates: Vec<Vec<f32>> = (0..2).map(|u| noise(size, u)).collect();
+    let mut accumulators = [Accumulator::new(FOLD, size)];
+    let mut plain = vec![0_i64; size];
+    let mut fold = Vec::new();
+    let mut pass = Vec::new();
+    for _ in 0..=options.repeats {
+        let began = Instant::now();
+        for turn in 0..usize::from(options.updates) {
+            coordinator::fold(&mut accumulators, &[("delta", size)], &updates[turn % 2], &FACTS);
+        }
+        fold.push(began.elapsed().as_secs_f64());
+        let began = Instant::now();
+        for turn in 0..usize::from(options.updates) {
+            add(&mut plain, &updates[turn % 2]);
+        }
+        pass.push(began.elapsed().as_secs_f64());
+    }
+    black_box((&accumulators, &plain));
+    let fold = median(&mut fold[1..]);
+    let pass = median(&mut pass[1..]);
+    let rate = size as f64 * f64::from(options.updates) * 20.0 / fold / 1e9;
+    Ok(AggregateReport { fold, pass, rate })
+}
+
+fn noise(size: usize, update: u64) -> Vec<f32> {
+    (0..size as u64).map(|i| (seed::unit(seed::mix(i ^ (update << 40))) as f32 - 0.5) * 0.01).collect()
+}
+
+/// The plain pass: reads the update, reads and writes the sums, adds integers.
+fn add(sum: &mut [i64], update: &[f32]) {
+    sum.par_chunks_mut(BLOCK).zip(update.par_chunks(BLOCK)).for_each(|(sum, update)| {
+        for (sum, x) in sum.iter_mut().zip(update) {
+            *sum = sum.wrapping_add(i64::from(x.to_bits()));
+        }
+    });
+}
+
+fn median(seconds: &mut [f64]) -> f64 {
+    seconds.sort_by(f64::total_cmp);
+    seconds[seconds.len() / 2]
+}

@@ -1,0 +1,127 @@
+//! Measures what many connected workers cost one coordinator process: memory while they are idle, processor
+//! time of their heartbeats, and rounds in which all of them take part.
+
+use super::{
+    crowd::Crowd,
+    rounds::{self, Rounds},
+};
+use crate::{BenchmarkError, Cluster, FailureKind, process};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+/// All must be connected within this time.
+const CONNECT: Duration = Duration::from_mins(5);
+/// The coordinator is left alone for so long before its memory is read.
+const SETTLE: Duration = Duration::from_secs(2);
+
+/// Size of the connection benchmark.
+#[derive(Debug, Clone)]
+pub struct ConnectionOptions {
+    /// Workers.
+    pub workers: u32,
+    /// Scalars of the model.
+    pub parameters: u32,
+    /// Rounds with all of them.
+    pub rounds: u32,
+    /// Seconds of heartbeats alone.
+    pub idle_s: u32,
+    /// Encrypts, and everybody has a certificate.
+    pub tls: bool,
+}
+
+/// Measurements of the coordinator.
+#[derive(Debug, Default)]
+pub struct Measured {
+    /// Seconds until all workers were connected.
+    pub connect: f64,
+    /// Resident bytes before any worker connected.
+    pub base: u64,
+    /// Resident bytes with all workers idle.
+    pub idle: u64,
+    /// Processor seconds used during the idle period.
+    pub idle_cpu: f64,
+    /// Length of the idle period, in seconds.
+    pub idle_seconds: f64,
+    /// The training rounds.
+    pub rounds: Rounds,
+    /// Resident bytes after the rounds.
+    pub after: u64,
+    /// Peak resident bytes.
+    pub peak: u64,
+    /// Number of open files after the rounds.
+    pub files: usize,
+}
+
+/// Connects the workers, leaves them idle, and then trains with all of them.
+pub async fn measure<C: Cluster>(options: &ConnectionOptions) -> Result<Measured, BenchmarkError> {
+    rounds::check_files::<C>(options.workers)?;
+    let folder = rounds::folder()?;
+    let plan = rounds::plan(&folder, options.tls);
+    let mut fleet = C::interruptible(C::start(&plan)).await?;
+    let mut crowd = Crowd::new(&plan, fleet.url())?;
+    let measured = C::interruptible(one(options, &mut fleet, &mut crowd)).await;
+    let left = crowd.leave().await;
+    let stopped = fleet.stop().await;
+    let measured = measured?;
+    left?;
+    stopped?;
+    Ok(measured)
+}
+
+async fn one(
+    options: &ConnectionOptions,
+    fleet: &mut impl Cluster,
+    crowd: &mut Crowd,
+) -> Result<Measured, BenchmarkError> {
+    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator is gone"))?;
+    let resident = || process::resident_memory(id).ok_or_else(|| BenchmarkError::internal("no /proc"));
+    let cpu = || process::cpu_seconds(id).ok_or_else(|| BenchmarkError::internal("no /proc"));
+    // The baseline includes the operator's connection.
+    fleet.connected_workers().await?;
+    sleep(SETTLE).await;
+    let mut measured = Measured { base: resident()?, ..Measured::default() };
+    let began = Instant::now();
+    for number in 0..options.workers {
+        crowd.add(&format!("w{number}"))?;
+    }
+    let connected = all_connected(fleet, options.workers as usize);
+    tokio::select! {
+        biased;
+        dead = crowd.died() => return Err(dead),
+        connected = connected => connected?,
+    }
+    measured.connect = began.elapsed().as_secs_f64();
+    sleep(SETTLE).await;
+    measured.idle = resident()?;
+    let before = cpu()?;
+    let began = Instant::now();
+    sleep(Duration::from_secs(u64::from(options.idle_s))).await;
+    measured.idle_cpu = cpu()? - before;
+    measured.idle_seconds = began.elapsed().as_secs_f64();
+    let spec = rounds::spec("connections", options.workers, options.parameters, options.rounds);
+    measured.rounds = Rounds::train(fleet, crowd, spec).await?;
+    sleep(SETTLE).await;
+    measured.after = resident()?;
+    measured.peak = process::peak_memory(id).unwrap_or(0);
+    measured.files = process::open_files(id).unwrap_or(0);
+    Ok(measured)
+}
+
+async fn all_connected(fleet: &mut impl Cluster, wanted: usize) -> Result<(), BenchmarkError> {
+    let wait = async {
+        loop {
+            let connected = fleet.connected_workers().await?;
+            if connected == wanted {
+                return Ok(());
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let late = |_| {
+        BenchmarkError::new(
+            FailureKind::Failed,
+            format!("not all workers connected within {} s", CONNECT.as_secs()),
+        )
+    };
+    tokio::time::timeout(CONNECT, wait).await.map_err(late)?
+}

@@ -1,0 +1,180 @@
+//! The passes over a model's vectors that are measured: each calls the function that runs call, on fixed numbers.
+
+use algorithms::{
+    Scalar, Vector, axpy,
+    fold::fold_into,
+    local::{LocalPlan, LocalSteps, StepSize, Update, norm},
+    seed,
+};
+use engine::{
+    EngineError,
+    cuda::{Descent, Device},
+};
+use std::{convert::Infallible, sync::Arc};
+use training::Cores;
+
+/// Factor of the vector that is added to another.
+const WEIGHT: f32 = 0.3;
+/// Quanta of a unit in fixed-point sums.
+const QUANTA: f64 = 1_234_567.25;
+/// Most bytes that a case holds for each scalar, with the vectors of a copy.
+pub(super) const MEMORY_BYTES: u64 = 8 * 4;
+
+/// A kernel with fixed arguments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Case {
+    /// A multiple of one vector, added to another.
+    Combine,
+    /// A norm.
+    Square,
+    /// Addition to fixed-point sums.
+    Encode,
+    /// A local step of plain SGD.
+    Descend,
+    /// A local step whose gradient is clipped.
+    Clip,
+    /// A local step with momentum, shift and prox.
+    Corrected,
+    /// A local step of Adam.
+    Adam,
+}
+
+impl Case {
+    /// Local steps, which a GPU has too.
+    pub(super) const STEPS: [Self; 4] = [Self::Descend, Self::Clip, Self::Corrected, Self::Adam];
+    /// Passes of servers and of mixing, which run on a CPU alone.
+    pub(super) const OTHERS: [Self; 3] = [Self::Combine, Self::Square, Self::Encode];
+
+    /// Returns the name of the kernel in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Combine => "combine, 2 terms",
+            Self::Square => "square",
+            Self::Encode => "encode",
+            Self::Descend => "descend",
+            Self::Clip => "clip",
+            Self::Corrected => "descend, momentum, shift and prox",
+            Self::Adam => "adam",
+        }
+    }
+
+    /// Bytes that must be read and written for each scalar.
+    pub fn bytes(self) -> f64 {
+        match self {
+            Self::Square => 4.0,
+            Self::Combine | Self::Descend => 12.0,
+            Self::Clip => 16.0,
+            Self::Encode => 20.0,
+            Self::Corrected | Self::Adam => 28.0,
+        }
+    }
+
+    /// Result of one call in f64.
+    pub(super) fn exact(self, length: usize) -> Vec<f64> {
+        let [first, second] = [0, 1].map(|stream| numbers::<f64>(length, stream));
+        match self {
+            Self::Combine => first.iter().zip(second).map(|(y, x)| y + f64::from(WEIGHT) * x).collect(),
+            Self::Square => vec![second.iter().map(|x| x * x).sum::<f64>().sqrt()],
+            Self::Encode => second.iter().map(|x| (x * QUANTA).round_ties_even() / QUANTA).collect(),
+            _ => self.after_one_step::<f64>(length).weights().to_vec(),
+        }
+    }
+
+    /// The case in the memory of a CPU, after one call.
+    pub(super) fn on_cpu(self, length: usize) -> CpuKernel {
+        let x = || numbers(length, 1);
+        let mut kernel = match self {
+            Self::Combine => CpuKernel::Combine { to: numbers(length, 0), x: x() },
+            Self::Square => CpuKernel::Square { found: 0.0, x: x() },
+            Self::Encode => CpuKernel::Encode { sums: vec![0; length], x: x() },
+            _ => return CpuKernel::Step(Box::new(self.after_one_step(length))),
+        };
+        kernel.call(Cores(1));
+        kernel
+    }
+
+    /// One of [`Self::STEPS`] in the memory of a GPU, after one call.
+    pub(super) fn on_gpu(self, device: &Device, length: usize) -> Result<Descent, EngineError> {
+        let (plan, size) = self.plan(length);
+        let descent = Descent::new(device, &numbers(length, 0), &numbers(length, 1), &plan, &size)?;
+        descent.step()?;
+        Ok(descent)
+    }
+
+    fn after_one_step<S: Scalar>(self, length: usize) -> LocalSteps<S> {
+        let (plan, size) = self.plan(length);
+        let mut steps = LocalSteps::new(&Arc::new(numbers(length, 0)), &plan, size);
+        let Ok(()) = steps.step(|_, gradient| {
+            gradient.copy_from_slice(&numbers(length, 1));
+            Ok::<_, Infallible>(())
+        });
+        steps
+    }
+
+    fn plan<S: Scalar>(self, length: usize) -> (LocalPlan<S>, StepSize<S>) {
+        let shift = || -> Vector<S> { Arc::new(numbers(length, 2)) };
+        let plan = match self {
+            Self::Corrected => LocalPlan {
+                shift: Some(shift()),
+                prox: S::of(0.5),
+                update: Update::HeavyBall { momentum: S::of(0.875) },
+                ..LocalPlan::default()
+            },
+            Self::Adam => {
+                let [beta1, beta2, epsilon] = [0.875, 0.984_375, 0.125].map(S::of);
+                LocalPlan {
+                    update: Update::Adam { beta1, beta2, epsilon, decoupled: true },
+                    ..LocalPlan::default()
+                }
+            }
+            _ => LocalPlan::default(),
+        };
+        // The norm of the gradient is near the root of a third of its length.
+        let clip = (self == Self::Clip).then(|| S::of((length as f64).sqrt() / 4.0));
+        (plan, StepSize { lr: S::of(0.125), weight_decay: S::of(0.015_625), clip, compat: false })
+    }
+}
+
+/// The vectors of a case on a CPU.
+#[derive(Debug)]
+pub(super) enum CpuKernel {
+    Combine { to: Vec<f32>, x: Vec<f32> },
+    Square { found: f64, x: Vec<f32> },
+    Encode { sums: Vec<i64>, x: Vec<f32> },
+    Step(Box<LocalSteps>),
+}
+
+impl CpuKernel {
+    /// Calls the kernel; a step divides itself among the cores.
+    pub(super) fn call(&mut self, cores: Cores) {
+        match self {
+            Self::Combine { to, x } => axpy(to, WEIGHT, x),
+            Self::Square { found, x } => *found = norm(x),
+            Self::Encode { sums, x } => fold_into(sums, x, QUANTA),
+            // What the last step has left serves as the gradient.
+            Self::Step(steps) => {
+                let Ok(()) = steps.step_on(&cores, |_, _| Ok::<_, Infallible>(()));
+            }
+        }
+    }
+
+    /// Result of the calls so far.
+    pub(super) fn result(&self) -> Vec<f64> {
+        match self {
+            Self::Combine { to, .. } => widened(to),
+            Self::Square { found, .. } => vec![*found],
+            Self::Encode { sums, .. } => sums.iter().map(|sum| *sum as f64 / QUANTA).collect(),
+            Self::Step(steps) => widened(steps.weights()),
+        }
+    }
+}
+
+pub(super) fn widened(values: &[f32]) -> Vec<f64> {
+    values.iter().copied().map(f64::from).collect()
+}
+
+/// Random numbers within ±1 that f32 holds exactly.
+pub(super) fn numbers<S: Scalar>(length: usize, stream: u64) -> Vec<S> {
+    let number = |at: usize| S::of((seed::mix(stream << 40 | at as u64) >> 40) as f64 / 8_388_608.0 - 1.0);
+    (0..length).map(number).collect()
+}

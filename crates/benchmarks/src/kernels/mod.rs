@@ -1,0 +1,279 @@
+//! How near the passes over a model's vectors come to what memory allows: each against a plain copy on the same device,
+//! in turns, after each was checked against arithmetic in f64.
+
+mod cases;
+pub mod noise;
+
+pub use cases::Case;
+
+use crate::{BenchmarkError, FailureKind, Size, process};
+use cases::{CpuKernel, MEMORY_BYTES, numbers, widened};
+use engine::cuda::{Device, default_folder};
+use page::table;
+use rayon::{ThreadPool, prelude::*};
+use std::{fmt::Display, hint::black_box, str::FromStr, time::Instant};
+use training::Cores;
+
+/// Scalars of the vectors that kernels are checked on: no multiple of four.
+const CHECKED: usize = 1_000_005;
+/// Largest error of a kernel: a few roundings of f32, or one quantum of a fixed-point sum.
+pub const BOUND: f64 = 1e-6;
+/// Calls on a GPU between two looks at the clock: launches and waits are far shorter than the work of so many.
+const GPU_CALLS: u32 = 10;
+
+/// Size and device of the kernel benchmark.
+#[derive(Debug, Clone)]
+pub struct KernelOptions {
+    /// Scalars of a vector.
+    pub parameters: Size,
+    /// cpu, cuda or cuda:N.
+    pub device: DeviceChoice,
+    /// Threads of the CPU.
+    pub threads: u16,
+    /// Times that each is measured.
+    pub repeats: u16,
+}
+
+impl KernelOptions {
+    /// Returns the name of the CPU device in reports.
+    pub fn cpu_name(&self) -> String {
+        format!("cpu, {} threads", self.threads)
+    }
+}
+
+/// Device that kernels run on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeviceChoice {
+    /// The CPU.
+    Cpu,
+    /// The CUDA device with this ordinal.
+    Cuda(usize),
+}
+
+impl FromStr for DeviceChoice {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let ordinal = match text {
+            "cpu" => return Ok(Self::Cpu),
+            "cuda" => Some(0),
+            _ => text.strip_prefix("cuda:").and_then(|number| number.parse().ok()),
+        };
+        ordinal.map(Self::Cuda).ok_or_else(|| format!("`{text}`; expected cpu, cuda or cuda:N"))
+    }
+}
+
+/// Figures of one kernel.
+#[derive(Debug)]
+pub struct KernelFigures {
+    /// The kernel.
+    pub case: Case,
+    /// Largest error against f64 arithmetic.
+    pub error: f64,
+    /// Largest difference from the result on the CPU.
+    pub from_cpu: f64,
+    /// Median time of one call.
+    pub kernel: Took,
+    /// Median time of a plain copy.
+    pub copy: Took,
+}
+
+/// Results of all kernels on one device.
+#[derive(Debug)]
+pub struct KernelReport {
+    /// Name of the device.
+    pub device: String,
+    /// One entry for each kernel.
+    pub kernels: Vec<KernelFigures>,
+}
+
+fn thread_pool(options: &KernelOptions) -> Result<ThreadPool, BenchmarkError> {
+    rayon::ThreadPoolBuilder::new()
+        .num_threads(options.threads.into())
+        .build()
+        .map_err(BenchmarkError::internal)
+}
+
+/// Checks the accuracy of each kernel and times it.
+pub fn measure(options: &KernelOptions) -> Result<KernelReport, BenchmarkError> {
+    let needed = options.parameters.get() * MEMORY_BYTES;
+    if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
+        let message = format!(
+            "{} parameters need about {}: choose fewer",
+            options.parameters.get(),
+            table::bytes(needed)
+        );
+        return Err(BenchmarkError::new(FailureKind::Failed, message));
+    }
+    let pool = thread_pool(options)?;
+    match options.device {
+        DeviceChoice::Cpu => {
+            let all = Case::OTHERS.into_iter().chain(Case::STEPS).map(|case| on_cpu(options, &pool, case));
+            Ok(KernelReport { device: options.cpu_name(), kernels: all.collect::<Result<_, _>>()? })
+        }
+        DeviceChoice::Cuda(ordinal) => {
+            let device = Device::open(ordinal, default_folder()).map_err(failed)?;
+            let all = Case::STEPS.into_iter().map(|case| on_gpu(options, &device, case));
+            Ok(KernelReport { device: device.name().to_owned(), kernels: all.collect::<Result<_, _>>()? })
+        }
+    }
+}
+
+fn failed(error: impl Display) -> BenchmarkError {
+    let hint = "see `starling worker devices` for what this machine has";
+    BenchmarkError::new(FailureKind::Failed, format!("{error}; {hint}"))
+}
+
+fn on_cpu(options: &KernelOptions, pool: &ThreadPool, case: Case) -> Result<KernelFigures, BenchmarkError> {
+    let found = case.on_cpu(CHECKED).result();
+    let length = options.parameters.get() as usize;
+    let threads = usize::from(options.threads);
+    let parts = || (0..threads).map(|thread| (length + thread) / threads);
+    let mut kernels: Vec<CpuKernel> = if Case::STEPS.contains(&case) {
+        vec![case.on_cpu(length)]
+    } else {
+        parts().map(|part| case.on_cpu(part)).collect()
+    };
+    let mut copies: Vec<[Vec<f32>; 2]> = parts().map(|part| [vec![0.0; part], numbers(part, 0)]).collect();
+    let call = || {
+        pool.install(|| kernels.par_iter_mut().for_each(|kernel| black_box(kernel).call(Cores(threads))));
+        Ok(())
+    };
+    let copy = || {
+        pool.install(|| copies.par_iter_mut().for_each(|[to, from]| black_box(to).copy_from_slice(from)));
+        Ok(())
+    };
+    let (kernel, copy) = in_turns(options.repeats, 1, call, copy)?;
+    let from_cpu = 0.0;
+    Ok(KernelFigures { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
+}
+
+fn on_gpu(options: &KernelOptions, device: &Device, case: Case) -> Result<KernelFigures, BenchmarkError> {
+    let found = widened(&case.on_gpu(device, CHECKED).and_then(|descent| descent.weights()).map_err(failed)?);
+    let descent = case.on_gpu(device, options.parameters.get() as usize).map_err(failed)?;
+    let call =
+        || (0..GPU_CALLS).try_for_each(|_| descent.step()).and_then(|()| descent.wait()).map_err(failed);
+    let copy =
+        || (0..GPU_CALLS).try_for_each(|_| descent.copy()).and_then(|()| descent.wait()).map_err(failed);
+    let (kernel, copy) = in_turns(options.repeats, GPU_CALLS, call, copy)?;
+    let from_cpu = difference(&found, &case.on_cpu(CHECKED).result());
+    Ok(KernelFigures { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
+}
+
+/// Largest difference, relative to numbers above 1; infinite if a number is missing or none.
+fn difference(found: &[f64], due: &[f64]) -> f64 {
+    let each = found.iter().zip(due).map(|(found, due)| (found - due).abs() / due.abs().max(1.0));
+    let least = if found.len() == due.len() { 0.0 } else { f64::INFINITY };
+    each.fold(least, |most, one| if one.is_nan() { f64::INFINITY } else { most.max(one) })
+}
+
+/// Medians of what one call of a kernel and one of a copy take; each function makes so many `calls`.
+fn in_turns(
+    repeats: u16,
+    calls: u32,
+    mut kernel: impl FnMut() -> Result<(), BenchmarkError>,
+    mut copy: impl FnMut() -> Result<(), BenchmarkError>,
+) -> Result<(Took, Took), BenchmarkError> {
+    let timed = |work: &mut dyn FnMut() -> Result<(), BenchmarkError>| {
+        let began = Instant::now();
+        let used = processor();
+        work()?;
+        let wall = began.elapsed().as_secs_f64();
+        let processor = processor() - used;
+        Ok::<_, BenchmarkError>(Took {
+            wall: wall / f64::from(calls),
+            processor: processor / f64::from(calls),
+        })
+    };
+    let mut kernels = Vec::new();
+    let mut copies = Vec::new();
+    for _ in 0..=repeats {
+        copies.push(timed(&mut copy)?);
+        kernels.push(timed(&mut kernel)?);
+    }
+    // The first turn gets the pages.
+    Ok((Took::median(&kernels[1..]), Took::median(&copies[1..])))
+}
+
+/// Time of one call, in seconds.
+#[derive(Debug, Clone, Copy)]
+pub struct Took {
+    /// Elapsed seconds.
+    pub wall: f64,
+    /// Seconds of all threads of this process.
+    pub processor: f64,
+}
+
+impl Took {
+    fn median(all: &[Self]) -> Self {
+        let median = |of: fn(&Self) -> f64| median(&mut all.iter().map(of).collect::<Vec<_>>());
+        Self { wall: median(|took| took.wall), processor: median(|took| took.processor) }
+    }
+}
+
+/// Processor seconds so far.
+fn processor() -> f64 {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+/// Fails if the error of any kernel exceeds the bound.
+pub fn verdict(all: &[KernelFigures]) -> Result<(), BenchmarkError> {
+    let bad: Vec<String> = all
+        .iter()
+        .filter(|found| found.error.max(found.from_cpu) > BOUND)
+        .map(|KernelFigures { case, error, from_cpu, .. }| {
+            format!("{}: error {error:e}, from the CPU's {from_cpu:e}, at most {BOUND:e}", case.name())
+        })
+        .collect();
+    if bad.is_empty() { Ok(()) } else { Err(BenchmarkError::new(FailureKind::Failed, bad.join("; "))) }
+}
+
+fn median(seconds: &mut [f64]) -> f64 {
+    seconds.sort_by(f64::total_cmp);
+    seconds[seconds.len() / 2]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kernel_is_within_its_bound() {
+        for case in Case::OTHERS.into_iter().chain(Case::STEPS) {
+            assert!(difference(&case.on_cpu(1_003).result(), &case.exact(1_003)) <= BOUND, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn a_timed_step_moves_the_weights() {
+        for case in Case::STEPS {
+            let mut kernel = case.on_cpu(1_003);
+            kernel.call(Cores(1));
+            assert!(difference(&kernel.result(), &case.exact(1_003)) > 1e-3, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn steps_on_a_gpu_are_within_the_same_bound() {
+        let device = match Device::open(0, None) {
+            Ok(device) => device,
+            Err(reason) => return println!("skipped: {reason}"),
+        };
+        for case in Case::STEPS {
+            let found = widened(&case.on_gpu(&device, 1_003).unwrap().weights().unwrap());
+            assert!(difference(&found, &case.exact(1_003)) <= BOUND, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn devices_have_names() {
+        assert_eq!("cpu".parse(), Ok(DeviceChoice::Cpu));
+        assert_eq!("cuda".parse(), Ok(DeviceChoice::Cuda(0)));
+        assert_eq!("cuda:3".parse(), Ok(DeviceChoice::Cuda(3)));
+        for wrong in ["gpu", "cuda:", "cuda:x", ""] {
+            let reason = wrong.parse::<DeviceChoice>().unwrap_err();
+            assert!(reason.contains("cuda:N"), "{reason}");
+        }
+    }
+}

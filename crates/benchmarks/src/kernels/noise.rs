@@ -1,0 +1,81 @@
+//! Exact Gaussian noise on sums, which a private run draws on the CPU also where it trains on a GPU.
+
+use super::{KernelOptions, median, thread_pool};
+use crate::{BenchmarkError, OnResult};
+use privacy::sampler::{Key, Kind, ReleaseKey, SHARD, Sampler, shards};
+use rayon::prelude::*;
+use std::{num::NonZeroU64, time::Instant};
+
+const TWO: NonZeroU64 = NonZeroU64::MIN.saturating_add(1);
+/// Laws, and binary logarithms of variances.
+const LAWS: [(Kind, u32); 4] =
+    [(Kind::Discrete, 4), (Kind::Discrete, 20), (Kind::Rounded, 20), (Kind::Discrete, 40)];
+
+/// Sampling speed of one noise distribution.
+#[derive(Debug)]
+pub struct NoiseFigures {
+    /// Name of the distribution.
+    pub name: String,
+    /// Variance of the distribution.
+    pub variance: NonZeroU64,
+    /// Median seconds to add noise to the whole vector.
+    pub seconds: f64,
+    /// Samples per second.
+    pub rate: f64,
+    /// True if several threads produce the same samples as one thread.
+    pub equal: bool,
+}
+
+/// Times each distribution. Fails if the samples depend on the number of threads.
+pub fn measure(options: &KernelOptions, on_result: OnResult<'_, NoiseFigures>) -> Result<(), BenchmarkError> {
+    let pool = thread_pool(options)?;
+    // A key that everybody knows: these numbers protect nobody.
+    let key = Key::new([1; 32]).release(1);
+    let parameters = options.parameters.get();
+    let mut sums = vec![0; parameters as usize];
+    for (kind, exponent) in LAWS {
+        let variance = TWO.saturating_pow(exponent);
+        let sampler = Sampler::new(kind, variance).map_err(BenchmarkError::internal)?;
+        let name = format!("{kind:?}, variance 2^{exponent}").to_lowercase();
+        let equal = pool.install(|| is_that_of_one_thread(&sampler, &key));
+        let timed = |_| {
+            let began = Instant::now();
+            pool.install(|| add(&sampler, &key, &mut sums));
+            began.elapsed().as_secs_f64()
+        };
+        let seconds = median(&mut (0..=options.repeats).map(timed).skip(1).collect::<Vec<_>>());
+        let rate = parameters as f64 / seconds;
+        on_result(NoiseFigures { name: name.clone(), variance, seconds, rate, equal })?;
+        if !equal {
+            return Err(BenchmarkError::internal(format!("noise depends on the number of threads: {name}")));
+        }
+    }
+    Ok(())
+}
+
+fn add(sampler: &Sampler, key: &ReleaseKey, sums: &mut [i64]) {
+    let all: Vec<_> = shards(sums).collect();
+    all.into_par_iter().for_each(|(shard, sum)| key.noise_shard(sampler, 0, shard, sum, 1));
+}
+
+/// Tells whether three shards and a bit get the integers that one thread draws.
+fn is_that_of_one_thread(sampler: &Sampler, key: &ReleaseKey) -> bool {
+    let mut alone = vec![0; 3 * SHARD + 77];
+    let mut together = alone.clone();
+    shards(&mut alone).for_each(|(shard, sum)| key.noise_shard(sampler, 0, shard, sum, 1));
+    add(sampler, key, &mut together);
+    alone == together
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_law_is_measured_on_several_threads() {
+        let parameters = "1k".parse().unwrap();
+        let options =
+            KernelOptions { parameters, device: super::super::DeviceChoice::Cpu, threads: 3, repeats: 1 };
+        measure(&options, &mut |_| Ok(())).unwrap();
+    }
+}

@@ -1,0 +1,207 @@
+//! Measures what privacy costs in time: a step of DP-SGD against a plain one on the same records, in turns in
+//! one process, and the noise that a coordinator adds to a sum.
+
+use crate::{BenchmarkError, FailureKind, Size, process};
+use data::{Source, Split};
+use engine::Model;
+use page::table;
+use privacy::{
+    ClipNorm, Grid, NoiseMultiplier,
+    sampler::{Key, Kind, ReleaseKey, SHARD, Sampler, Short, short::DRAWS},
+};
+use proto::spec::RunSpec;
+use rand_chacha::rand_core::Rng;
+use rayon::prelude::*;
+use std::{hint::black_box, num::NonZeroU64, sync::Arc, time::Instant};
+use training::{LocalNoise, NoisySteps, PrivacyPlan, draw_key};
+
+/// Size of the differential privacy benchmark.
+#[derive(Debug, Clone)]
+pub struct PrivacyOptions {
+    /// Threads of a step.
+    pub threads: u16,
+    /// Seconds of each kind of step.
+    pub seconds: f64,
+    /// Elements of the sum that gets central noise.
+    pub parameters: Size,
+}
+
+/// Blocks of each kind, in turns.
+const BLOCKS: usize = 5;
+
+#[derive(Debug)]
+struct Times {
+    /// Seconds of each call.
+    wall: Vec<f64>,
+    /// Processor seconds of all calls, on all threads.
+    processor: f64,
+}
+
+/// Times of a plain step, a private one, and its noise alone.
+#[derive(Debug)]
+pub struct Step {
+    /// Number of parameters of the model.
+    pub parameters: usize,
+    times: [Times; 3],
+    counts: [usize; 3],
+}
+
+impl Step {
+    /// Milliseconds: the median.
+    pub fn wall(&self) -> [f64; 3] {
+        self.times.each_ref().map(|times| 1e3 * median(&mut times.wall.clone()))
+    }
+
+    /// Milliseconds of the processor: the mean.
+    pub fn processor(&self) -> [f64; 3] {
+        let mut counts = self.counts.iter();
+        let mean =
+            |times: &Times| 1e3 * times.processor / (BLOCKS * counts.next().copied().unwrap_or(1)) as f64;
+        self.times.each_ref().map(mean)
+    }
+}
+
+/// Times plain steps and DP-SGD steps of the model called `name`, alternately.
+pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, BenchmarkError> {
+    let text = format!(
+        "name='bench'\nrounds=1\nmodel={{kind='{name}'}}\ndata={{name='digits'}}\nlocal={{steps=1}}\n[privacy]\n\
+         unit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\nclip_norm=1.0\nnoise_multiplier=1.0\ndelta=1e-5\n\
+         sampling={{kind='everyone'}}\n"
+    );
+    let unknown = |_| BenchmarkError::usage(format!("--models {name}: expected linear, mlp, lenet or cnn"));
+    let spec = RunSpec::from_toml(&text).map_err(unknown)?;
+    let algorithm = spec.make_algorithm().map_err(BenchmarkError::usage)?;
+    let data = Source::Digits { train: batch.max(10), test: 10, seed: 0 };
+    let data = data.load(Split::Train, 80).map_err(BenchmarkError::internal)?;
+    let data = data.subset(&(0..batch).collect::<Vec<_>>());
+    let model = Model::new(&spec.model, data.info()).map_err(BenchmarkError::usage)?;
+    let model = model.with_threads(options.threads.into());
+    let plan =
+        PrivacyPlan::of(&spec, algorithm.as_ref(), model.parameters()).map_err(BenchmarkError::usage)?;
+    let plan = plan.map(Arc::new).ok_or_else(|| BenchmarkError::internal("the run promises nothing"))?;
+    let w = model.initial(0);
+    let mut grad = vec![0.0; model.parameters()];
+    let mut plain_grad = grad.clone();
+    let parameters = grad.len();
+    let all: Vec<usize> = (0..batch).collect();
+    let secret = LocalNoise::new(Arc::clone(&plan), draw_key().map_err(BenchmarkError::internal)?);
+    let mut steps = NoisySteps::new(&secret, &model, &data).map_err(BenchmarkError::internal)?;
+    let numbers = plan.numbers();
+    let variance = numbers.grid.variance(numbers.update_noise).map_err(BenchmarkError::internal)?;
+    let sampler =
+        Short::new(variance).ok_or_else(|| BenchmarkError::internal("steps draw no short noise"))?;
+    let key = draw_key().map_err(BenchmarkError::internal)?;
+    let mut number = 0;
+    let mut kinds: [&mut dyn FnMut() -> Result<(), BenchmarkError>; 3] = [
+        &mut || {
+            let done = model.gradient(&w, &data.batch(&all, None), &mut plain_grad);
+            done.map(drop).map_err(BenchmarkError::internal)
+        },
+        &mut || steps.gradient(&w, &mut grad).map_err(BenchmarkError::internal),
+        &mut || {
+            number += 1;
+            draw(&sampler, &key.release(number), parameters);
+            Ok(())
+        },
+    ];
+    let mut times = [const { Times { wall: Vec::new(), processor: 0.0 } }; 3];
+    for (kind, times) in kinds.iter_mut().zip(&mut times) {
+        // The first ones warm caches and allocators, and say how many fit a block.
+        kind()?;
+        let first = timed(&mut **kind);
+        first.1?;
+        times.wall.push(first.0);
+    }
+    let steps = |first: f64| ((options.seconds / BLOCKS as f64 / first) as usize).clamp(1, 10_000);
+    let counts = times.each_ref().map(|times| steps(times.wall[0]));
+    for _ in 0..BLOCKS {
+        for ((kind, times), count) in kinds.iter_mut().zip(&mut times).zip(counts) {
+            let before = processor();
+            for _ in 0..count {
+                let (seconds, done) = timed(&mut **kind);
+                done?;
+                times.wall.push(seconds);
+            }
+            times.processor += processor() - before;
+        }
+    }
+    Ok(Step { parameters, times, counts })
+}
+
+/// Seconds that this process has computed, on all threads.
+fn processor() -> f64 {
+    process::cpu_seconds(std::process::id()).unwrap_or(0.0)
+}
+
+/// The noise of a step.
+fn draw(sampler: &Short, release: &ReleaseKey, parameters: usize) {
+    for first in (0..parameters).step_by(SHARD) {
+        let mut draws = sampler.draws_of(release, 0, (first / SHARD) as u32);
+        for _ in 0..(parameters - first).min(SHARD).div_ceil(DRAWS) {
+            black_box(draws.next_batch());
+        }
+    }
+}
+
+fn add(sampler: &Sampler, release: &ReleaseKey, sum: &mut [i64]) {
+    let shards = sum.par_chunks_mut(SHARD).enumerate();
+    shards.for_each(|(shard, sum)| release.noise_shard(sampler, 0, shard as u32, sum, 1));
+}
+
+/// Cost of adding central noise to a sum.
+#[derive(Debug, Clone, Copy)]
+pub struct NoiseReport {
+    /// Number of threads used.
+    pub threads: usize,
+    /// Seconds to add noise to the whole sum.
+    pub seconds: f64,
+    /// Samples per second.
+    pub draws: f64,
+    /// Memory read and written, in GB/s.
+    pub gigabytes: f64,
+    /// Throughput of the ChaCha20 key stream on one thread, in GB/s.
+    pub stream_rate: f64,
+    /// Seconds of a plain pass over the same memory.
+    pub pass: f64,
+}
+
+/// Times the noise that a coordinator adds to a sum.
+pub fn noise(options: &PrivacyOptions) -> Result<NoiseReport, BenchmarkError> {
+    let size = options.parameters.get() as usize;
+    let needed = size as u64 * 8;
+    if process::available_memory().is_some_and(|available| needed > available / 10 * 9) {
+        let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
+        return Err(BenchmarkError::new(FailureKind::Failed, message));
+    }
+    let length = NonZeroU64::new(size as u64).ok_or_else(|| BenchmarkError::usage("no parameters"))?;
+    let norm = ClipNorm::new(1.0).map_err(BenchmarkError::internal)?;
+    let grid = Grid::new(norm, length).map_err(BenchmarkError::internal)?;
+    let variance =
+        NoiseMultiplier::new(1.0).and_then(|z| grid.variance(z)).map_err(BenchmarkError::internal)?;
+    let sampler = Sampler::new(Kind::Rounded, variance).map_err(BenchmarkError::internal)?;
+    let key: Key = draw_key().map_err(BenchmarkError::internal)?;
+    let mut sum = vec![1_i64; size];
+    let pass = timed(|| sum.par_chunks_mut(SHARD).for_each(|sum| sum.iter_mut().for_each(|x| *x += 1))).0;
+    let seconds = timed(|| add(&sampler, &key.release(0), &mut sum)).0;
+    black_box(&sum);
+    let mut stream = key.release(1).stream(0, 0);
+    let mut bytes = vec![0_u8; 1 << 20];
+    let rate = timed(|| (0..256).for_each(|_| stream.fill_bytes(&mut bytes))).0;
+    black_box(&bytes);
+    let stream_rate = 256.0 * bytes.len() as f64 / rate / 1e9;
+    let draws = size as f64 / seconds;
+    let gigabytes = 16.0 * size as f64 / seconds / 1e9;
+    let threads = rayon::current_num_threads();
+    Ok(NoiseReport { threads, seconds, draws, gigabytes, stream_rate, pass })
+}
+
+fn timed<T>(f: impl FnOnce() -> T) -> (f64, T) {
+    let began = Instant::now();
+    let value = f();
+    (began.elapsed().as_secs_f64(), value)
+}
+
+fn median(times: &mut [f64]) -> f64 {
+    times.sort_by(f64::total_cmp);
+    times[times.len() / 2]
+}

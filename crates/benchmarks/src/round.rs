@@ -1,0 +1,250 @@
+//! How long a round takes, what the coordinator needs for it, and what travels, when nobody trains.
+//!
+//! Real processes on loopback, model kind `flat`, FedAvg. The first round is not counted: workers
+//! fetch the model for the first time, and connections open. A round lasts from one commit to the next,
+//! the disk's time included. What the machine allows is measured before and after, without the processes.
+
+use super::limit::Limit;
+use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
+use data::Source;
+use page::table;
+use proto::event::Metrics;
+use serde_json::json;
+use std::{path::Path, time::Instant};
+
+/// Measurements of one pair of sizes.
+#[derive(Debug)]
+pub struct Measured {
+    workers: u16,
+    parameters: u64,
+    /// Seconds of each counted round, sorted.
+    seconds: Vec<f64>,
+    limit: Limit,
+    /// Processor seconds a round: the coordinator's, and all workers'.
+    cpu: (f64, f64),
+    coordinator_peak: Option<u64>,
+    worker_peak: Option<u64>,
+    bytes_down: u64,
+    bytes_up: u64,
+}
+
+/// Memory that the processes need together: beside a base each, the coordinator holds the old and the
+/// new model, the accumulator (8 bytes a scalar) and three payloads; a worker the model, its change and a
+/// vector on its way (9 bytes a scalar were measured).
+fn memory(workers: u16, parameters: u64) -> u64 {
+    const BASE: u64 = 48 << 20;
+    (BASE + 28 * parameters) + u64::from(workers) * (BASE + 12 * parameters)
+}
+
+/// Fails if the processes would need more than 90 % of the `available` bytes of memory.
+pub fn fits(workers: u16, parameters: u64, available: u64) -> Result<(), BenchmarkError> {
+    let needed = memory(workers, parameters);
+    if needed <= available / 10 * 9 {
+        return Ok(());
+    }
+    Err(BenchmarkError::new(
+        FailureKind::Failed,
+        format!(
+            "{workers} workers with {parameters} parameters need about {}, but only {} of memory are available: \
+             choose fewer --workers or smaller --parameters",
+            table::bytes(needed),
+            table::bytes(available)
+        ),
+    ))
+}
+
+fn spec(workers: u16, parameters: u64, rounds: u64) -> String {
+    format!(
+        "name = \"bench-{workers}-{parameters}\"\nrounds = {}\n[model]\nkind = \"flat\"\nparameters = {parameters}\n\
+         [data]\nname = \"bench\"\npartition = {{ kind = \"iid\" }}\n[local]\nsteps = 1\nbatch = 1\n\
+         [cohort]\nmin_workers = {workers}\nmin_updates = {workers}\n[evaluation]\nevery = 0\n",
+        rounds + 1
+    )
+}
+
+/// Measures one combination of workers and model size. `on_round` is called after each round, including the first.
+pub async fn one<C: Cluster>(
+    workers: u16,
+    parameters: u64,
+    rounds: u64,
+    tls: bool,
+    on_round: &dyn Fn(),
+) -> Result<Measured, BenchmarkError> {
+    let folder = super::rounds::folder()?;
+    let source = Source::Digits { train: usize::from(workers) * 10, test: 10, seed: 0 };
+    let plan = ClusterPlan {
+        folder: folder.path().to_owned(),
+        workers: usize::from(workers),
+        data: ("bench".to_owned(), source),
+        tls,
+    };
+    let before = measure_limit(workers, parameters, folder.path()).await?;
+    let mut fleet = C::interruptible(C::start(&plan)).await?;
+    let (coordinator_id, worker_ids) = fleet.ids();
+    let mut metrics: Vec<Metrics> = Vec::new();
+    let mut cpu = Vec::new();
+    let mut ends = Vec::new();
+    let work = async {
+        let run = fleet.submit(spec(workers, parameters, rounds)).await?;
+        let each = |line: &Metrics| {
+            metrics.push(line.clone());
+            ends.push(Instant::now());
+            cpu.push(cpu_seconds(coordinator_id, &worker_ids));
+            on_round();
+            Ok(())
+        };
+        fleet.follow(&run, each).await
+    };
+    let done = C::interruptible(work).await;
+    let (coordinator_peak, worker_peak) = fleet.peak_memory();
+    let stopped = fleet.stop().await;
+    done?;
+    stopped?;
+    let limit = before.or_better(measure_limit(workers, parameters, folder.path()).await?);
+    let mut seconds: Vec<f64> = ends.windows(2).map(|pair| (pair[1] - pair[0]).as_secs_f64()).collect();
+    seconds.sort_by(f64::total_cmp);
+    let last = metrics.last().ok_or_else(|| BenchmarkError::internal("the run ended without metrics"))?;
+    let bytes_down = last.bytes_down;
+    let bytes_up = last.bytes_up;
+    let cpu = a_round(&cpu);
+    Ok(Measured {
+        workers,
+        parameters,
+        seconds,
+        limit,
+        cpu,
+        coordinator_peak,
+        worker_peak,
+        bytes_down,
+        bytes_up,
+    })
+}
+
+async fn measure_limit(workers: u16, parameters: u64, folder: &Path) -> Result<Limit, BenchmarkError> {
+    let folder = folder.to_owned();
+    let measured = tokio::task::spawn_blocking(move || Limit::measure(workers, parameters, &folder)).await;
+    measured.map_err(BenchmarkError::internal)?.map_err(|error| {
+        BenchmarkError::new(FailureKind::Failed, format!("the machine cannot be measured: {error}"))
+    })
+}
+
+/// Processor seconds so far: the coordinator's, and all workers'.
+fn cpu_seconds(coordinator: Option<u32>, workers: &[u32]) -> (f64, f64) {
+    let of = |id: &u32| process::cpu_seconds(*id).unwrap_or(f64::NAN);
+    (coordinator.as_ref().map_or(f64::NAN, of), workers.iter().map(of).sum())
+}
+
+/// The mean growth from the end of the first round on.
+fn a_round(so_far: &[(f64, f64)]) -> (f64, f64) {
+    let (Some(first), Some(last)) = (so_far.first(), so_far.last()) else { return (f64::NAN, f64::NAN) };
+    let rounds = (so_far.len() - 1) as f64;
+    ((last.0 - first.0) / rounds, (last.1 - first.1) / rounds)
+}
+
+impl Measured {
+    fn median(&self) -> f64 {
+        let middle = self.seconds.len() / 2;
+        match self.seconds.len() {
+            0 => f64::NAN,
+            n if n % 2 == 1 => self.seconds[middle],
+            _ => f64::midpoint(self.seconds[middle - 1], self.seconds[middle]),
+        }
+    }
+
+    /// Processor seconds of a round, to those that it needs.
+    fn ratio_cpu(&self) -> f64 {
+        (self.cpu.0 + self.cpu.1) / (self.limit.loopback + self.limit.passes)
+    }
+
+    /// Returns the measurements as a JSON object.
+    pub fn json(&self) -> serde_json::Value {
+        json!({
+            "workers": self.workers, "parameters": self.parameters, "rounds": self.seconds.len(),
+            "seconds_median": self.median(), "seconds_min": self.seconds.first(),
+            "seconds_max": self.seconds.last(), "limit_bytes_seconds": self.limit.bytes(),
+            "ratio_bytes": self.median() / self.limit.bytes(), "limit_seconds": self.limit.seconds(),
+            "ratio": self.median() / self.limit.seconds(), "ratio_cpu": self.ratio_cpu(), "limit_loopback_cpu_seconds": self.limit.loopback,
+            "limit_passes_cpu_seconds": self.limit.passes, "limit_disk_seconds": self.limit.disk,
+            "coordinator_cpu_seconds": self.cpu.0, "workers_cpu_seconds": self.cpu.1,
+            "coordinator_peak_bytes": self.coordinator_peak,
+            "worker_peak_bytes": self.worker_peak, "bytes_down": self.bytes_down, "bytes_up": self.bytes_up,
+        })
+    }
+}
+
+/// Formats the measurements as a table.
+pub fn listing(all: &[Measured]) -> String {
+    let rows: Vec<Vec<String>> = all
+        .iter()
+        .map(|one| {
+            vec![
+                one.workers.to_string(),
+                one.parameters.to_string(),
+                format!("{:.3}", one.median()),
+                format!("{:.3} {:.1} ×", one.limit.bytes(), one.median() / one.limit.bytes()),
+                format!("{:.3} {:.2} ×", one.limit.seconds(), one.median() / one.limit.seconds()),
+                format!("{:.2} + {:.2} {:.2} ×", one.cpu.0, one.cpu.1, one.ratio_cpu()),
+                table::or_dash(one.coordinator_peak, table::bytes),
+                table::or_dash(one.worker_peak, table::bytes),
+                table::bytes(one.bytes_down),
+                table::bytes(one.bytes_up),
+            ]
+        })
+        .collect();
+    let heading = [
+        "workers",
+        "parameters",
+        "s/round (median)",
+        "bytes alone, over them",
+        "limit, over it",
+        "CPU s/round (coordinator + workers), over the limit's",
+        "coordinator peak",
+        "largest worker peak",
+        "down/round",
+        "up/round",
+    ];
+    table::table(&heading, &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::spec::RunSpec;
+
+    #[test]
+    fn the_measured_run_is_valid() {
+        let spec = RunSpec::from_toml(&spec(10, 1_000_000, 5)).unwrap();
+        assert_eq!((spec.rounds, spec.evaluation.every, spec.cohort.min_updates), (6, 0, 10));
+    }
+
+    #[test]
+    fn what_does_not_fit_is_refused_with_numbers() {
+        fits(10, 1_000_000, 8 << 30).unwrap();
+        let failure = fits(10, 100_000_000, 8 << 30).unwrap_err();
+        assert!(failure.message.contains("10 workers") && failure.message.contains("15.4 GB"), "{failure}");
+    }
+
+    #[test]
+    fn the_middle_of_the_rounds() {
+        let with = |seconds: &[f64]| {
+            let (coordinator_peak, worker_peak) = (Some(1_000), None);
+            let seconds = seconds.to_vec();
+            Measured {
+                workers: 2,
+                parameters: 5,
+                seconds,
+                limit: Limit { loopback: 0.0, passes: 0.0, disk: 0.75 },
+                cpu: (1.0, 2.0),
+                coordinator_peak,
+                worker_peak,
+                bytes_down: 1,
+                bytes_up: 1,
+            }
+        };
+        assert_eq!(with(&[1.0, 2.0, 9.0]).median(), 2.0);
+        assert_eq!(with(&[1.0, 2.0]).median(), 1.5);
+        let listing = listing(&[with(&[1.5])]);
+        assert!(listing.contains("1.0 kB") && listing.contains("2.00 ×"), "{listing}");
+        assert_eq!(a_round(&[(5.0, 1.0), (6.0, 3.0), (9.0, 5.0)]), (2.0, 2.0));
+    }
+}

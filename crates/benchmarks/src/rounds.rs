@@ -1,0 +1,102 @@
+//! Rounds of a bare vector with a crowd of workers, for measurements of the coordinator, which is a process of its own.
+
+use super::crowd::Crowd;
+use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
+use data::Source;
+use proto::event::Metrics;
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// Open files of a worker in this process: two connections, its lock, and one for a moment; also of one at its relay.
+const FILES_PER_WORKER: u64 = 4;
+const FILES: u64 = 200;
+/// Patience with a round, however slow the machine.
+const DEADLINE: Duration = Duration::from_mins(30);
+
+/// Rounds of a run, and the coordinator's processor time at the end of each. The first opens connections and fetches the
+/// model: it is not counted.
+#[derive(Debug, Default)]
+pub struct Rounds {
+    pub(super) metrics: Vec<Metrics>,
+    cpu: Vec<f64>,
+}
+
+/// Refuses more workers than this process may have open files for.
+pub(super) fn check_files<C: Cluster>(workers: u32) -> Result<(), BenchmarkError> {
+    let needed = u64::from(workers) * FILES_PER_WORKER + FILES;
+    let allowed = C::raise_file_limit();
+    if allowed >= needed {
+        return Ok(());
+    }
+    let text = format!(
+        "{workers} workers need about {needed} open files, but a process may have {allowed}: raise the hard limit \
+         (`ulimit -Hn`) or choose fewer --workers"
+    );
+    Err(BenchmarkError::new(FailureKind::Failed, text))
+}
+
+/// A folder that is gone afterwards.
+pub(super) fn folder() -> Result<TempDir, BenchmarkError> {
+    let folder = tempfile::Builder::new().prefix("starling-bench-").tempdir();
+    folder.map_err(|error| BenchmarkError::new(FailureKind::Create, format!("temporary folder: {error}")))
+}
+
+/// A coordinator without workers.
+pub(super) fn plan(folder: &TempDir, tls: bool) -> ClusterPlan {
+    let data = ("bench".to_owned(), Source::Digits { train: 10, test: 10, seed: 0 });
+    ClusterPlan { folder: folder.path().to_owned(), workers: 0, data, tls }
+}
+
+/// A run file: all workers take part in each round, one more than are counted.
+pub(super) fn spec(name: &str, workers: u32, parameters: u32, rounds: u32) -> String {
+    format!(
+        "name = \"bench-{name}\"\nrounds = {}\n[model]\nkind = \"flat\"\nparameters = {parameters}\n\
+         [data]\nname = \"bench\"\n[local]\nsteps = 1\nbatch = 1\n[cohort]\nmin_workers = {workers}\n\
+         min_updates = {workers}\ndeadline_s = {}\n[evaluation]\nevery = 0\n",
+        rounds + 1,
+        DEADLINE.as_secs()
+    )
+}
+
+impl Rounds {
+    /// Trains a run to its end.
+    pub(super) async fn train(
+        fleet: &mut impl Cluster,
+        crowd: &mut Crowd,
+        spec: String,
+    ) -> Result<Self, BenchmarkError> {
+        let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator is gone"))?;
+        let submitted = fleet.submit(spec).await?;
+        let mut rounds = Self::default();
+        let each = |metrics: &Metrics| {
+            rounds.metrics.push(metrics.clone());
+            rounds.cpu.extend(process::cpu_seconds(id));
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            dead = crowd.died() => return Err(dead),
+            ended = fleet.follow(&submitted, each) => ended?,
+        }
+        Ok(rounds)
+    }
+
+    /// The rounds that are counted.
+    pub fn counted(&self) -> &[Metrics] {
+        self.metrics.get(1..).unwrap_or_default()
+    }
+
+    /// Median and longest time of a round, in seconds.
+    pub fn seconds(&self) -> (f64, f64) {
+        let mut seconds: Vec<f64> = self.counted().iter().map(|round| round.seconds).collect();
+        seconds.sort_by(f64::total_cmp);
+        let at = |index: usize| seconds.get(index).copied().unwrap_or_default();
+        (at(seconds.len() / 2), at(seconds.len().saturating_sub(1)))
+    }
+
+    /// The coordinator's processor time in a round, in seconds.
+    pub fn cpu(&self) -> f64 {
+        let all = self.cpu.last().unwrap_or(&0.0) - self.cpu.first().unwrap_or(&0.0);
+        all / self.cpu.len().saturating_sub(1).max(1) as f64
+    }
+}

@@ -1,0 +1,72 @@
+//! Costs of a server step that is formulas: an algorithm of one's own against one of the program's, in turns, on the
+//! same vectors.
+
+use crate::{BenchmarkError, FailureKind, process};
+use algorithms::{Algorithm, Params, RoundFacts, Vectors, fresh_server, own};
+use page::table;
+use serde_json::json;
+use std::{sync::Arc, time::Instant};
+
+/// Vectors of two algorithms with their means, and one to spare.
+const VECTORS: u64 = 16;
+
+/// Fails if vectors of `size` parameters would not fit into the available memory.
+pub fn check_memory(size: u64) -> Result<(), BenchmarkError> {
+    let needed = size * 4 * VECTORS;
+    if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
+        let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
+        return Err(BenchmarkError::new(FailureKind::Failed, message));
+    }
+    Ok(())
+}
+
+/// Returns the median seconds of a server step of `program` and of the built-in algorithm `against`, in that order.
+pub fn measure(
+    program: &own::Program,
+    against: &str,
+    size: u64,
+    repeats: u16,
+) -> Result<[f64; 2], BenchmarkError> {
+    let params: Params = [("program".to_owned(), json!(program))].into_iter().collect();
+    let mut both = [Server::new(own::NAME, &params, size)?, Server::new(against, &Params::new(), size)?];
+    // The first time is for fresh memory.
+    for _ in 0..=repeats {
+        both.iter_mut().for_each(Server::step);
+    }
+    Ok(both.map(Server::median))
+}
+
+/// An algorithm's side of the server.
+struct Server {
+    algorithm: Box<dyn Algorithm>,
+    vectors: Vectors,
+    mean: Vectors,
+    seconds: Vec<f64>,
+}
+
+impl Server {
+    fn new(kind: &str, params: &Params, size: u64) -> Result<Self, BenchmarkError> {
+        let algorithm = algorithms::make(kind, params).map_err(BenchmarkError::usage)?;
+        let size = size as usize;
+        let vectors = fresh_server(algorithm.as_ref(), Arc::new(vec![0.5; size]));
+        let shapes = algorithm.upload(size);
+        let length =
+            |name: &str| shapes.iter().find(|(known, _)| *known == name).map_or(size, |(_, length)| *length);
+        let folds = algorithm.folds();
+        let mean = folds.iter().map(|fold| (fold.into.to_owned(), Arc::new(vec![0.01; length(fold.from)])));
+        Ok(Self { vectors, mean: mean.collect(), algorithm, seconds: Vec::new() })
+    }
+
+    fn step(&mut self) {
+        let facts = RoundFacts { included: 10, population: 100, population_before: 100 };
+        let began = Instant::now();
+        self.algorithm.apply(&mut self.vectors, &self.mean, &facts);
+        self.seconds.push(began.elapsed().as_secs_f64());
+    }
+
+    fn median(mut self) -> f64 {
+        self.seconds.remove(0);
+        self.seconds.sort_by(f64::total_cmp);
+        self.seconds[self.seconds.len() / 2]
+    }
+}

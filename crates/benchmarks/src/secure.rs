@@ -1,0 +1,354 @@
+//! Costs of secure aggregation: simulated workers that mask, vote and give shares by the code of real ones, and the
+//! coordinator's sum of their updates, on one thread of this process. Beside it the same updates without masks.
+
+use crate::{BenchmarkError, FailureKind, OnResult, Size, process};
+use algorithms::{
+    Vectors,
+    fold::{Accumulator, Fold, Scale, UploadFacts, Weighting, accumulators_of, drain_into},
+    ring::{self, Bounds, Integers, Ring},
+};
+use coordinator::MaskedUploads;
+use masks::{
+    Circle, Closing, FederationSecret, Identity, Introduction, MaskKey, Masks, Opening, Participant, Sign,
+    Terms, UploadSecret, VouchingKey, Width, Word, bundle,
+    closing::{Action as Step, Event as News},
+    participant::{Action, Event, Owner, Record},
+};
+use page::table;
+use rustix::time::{ClockId, clock_gettime};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    hint::black_box,
+};
+
+const RUN: &str = "bench";
+/// Magnitude that no element of the updates has.
+const LARGEST: f64 = 0.0625;
+const FOLDS: [Fold; 1] =
+    [Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One }];
+
+/// Size of the secure aggregation benchmark.
+#[derive(Debug, Clone)]
+pub struct SecureOptions {
+    /// Workers in the round.
+    pub workers: u16,
+    /// Scalars of the model.
+    pub parameters: Size,
+    /// Bits of the integers that are summed up, as `secure.bits` in a run file.
+    pub bits: IntegerWidth,
+    /// Percentages of workers that drop out. Each value is measured separately.
+    pub lost: Vec<u8>,
+}
+
+/// Width of the masked integers.
+#[derive(Debug, Clone, Copy)]
+pub enum IntegerWidth {
+    /// 32 bits.
+    Narrow,
+    /// 64 bits.
+    Wide,
+}
+
+/// Measures one round for each share of lost workers, and passes each result to `on_result` as a JSON object.
+pub fn measure(options: &SecureOptions, on_result: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
+    let size = options.parameters.get();
+    // An update with its integers, and their sum, of which the means are made.
+    let needed = size * (4 + 8 + 8);
+    if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
+        let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
+        return Err(BenchmarkError::new(FailureKind::Failed, message));
+    }
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().map_err(BenchmarkError::internal)?;
+    options.lost.iter().try_for_each(|lost| on_result(pool.install(|| one(options, *lost))?))
+}
+
+fn one(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkError> {
+    let workers = usize::from(options.workers);
+    let lost = (workers * usize::from(lost)).div_ceil(100);
+    let round = Round::new(workers, lost, options.parameters.get() as usize, options.bits)?;
+    let (plain, seen) = measured(|| Ok(round.plain()))?;
+    let expected = match options.bits {
+        IntegerWidth::Narrow => round.narrow_mean()?,
+        IntegerWidth::Wide => seen,
+    };
+    let (masked, found) = measured(|| round.masked())?;
+    if found != expected {
+        return Err(BenchmarkError::internal(
+            "the mean of masked updates differs from that of the same updates",
+        ));
+    }
+    Ok(json!({
+        "workers": workers, "parameters": options.parameters.get(), "lost": lost,
+        "bits": if matches!(options.bits, IntegerWidth::Narrow) { 32 } else { 64 },
+        "client_seconds": masked.client, "helper_seconds": masked.helper,
+        "coordinator_seconds": masked.coordinator, "client_bytes": masked.client_bytes,
+        "helper_bytes": masked.helper_bytes, "peak_bytes": masked.peak,
+        "plain_client_seconds": plain.client, "plain_coordinator_seconds": plain.coordinator,
+        "plain_client_bytes": plain.client_bytes, "plain_peak_bytes": plain.peak,
+    }))
+}
+
+/// Costs of a round: seconds and bytes of one worker and of one helper.
+#[derive(Debug, Default)]
+struct Cost {
+    client: f64,
+    helper: f64,
+    coordinator: f64,
+    client_bytes: usize,
+    helper_bytes: usize,
+    peak: Option<u64>,
+}
+
+/// Digest of the mean that a round has.
+type Mean = blake3::Hash;
+
+fn measured(
+    round: impl FnOnce() -> Result<(Cost, Mean), BenchmarkError>,
+) -> Result<(Cost, Mean), BenchmarkError> {
+    process::forget_peak();
+    let (cost, sum) = round()?;
+    Ok((Cost { peak: process::peak_memory(std::process::id()), ..cost }, sum))
+}
+
+/// Adds the processor seconds of some work to those of whoever does it.
+fn timed<T>(spent: &mut f64, work: impl FnOnce() -> T) -> T {
+    let now = || {
+        let time = clock_gettime(ClockId::ProcessCPUTime);
+        time.tv_sec as f64 + time.tv_nsec as f64 * 1e-9
+    };
+    let began = now();
+    let done = work();
+    *spent += now() - began;
+    done
+}
+
+/// A round and its workers, of which some never upload.
+struct Round {
+    circle: Circle,
+    /// Seconds in which a worker checks who else is in the round.
+    checking: f64,
+    present: Vec<usize>,
+    shapes: [(&'static str, usize); 1],
+    ring: Ring,
+    /// Update of each worker; their numbers of examples differ.
+    update: Vec<f32>,
+}
+
+impl Round {
+    fn new(workers: usize, lost: usize, size: usize, bits: IntegerWidth) -> Result<Self, BenchmarkError> {
+        let weight = facts(workers).examples;
+        let (width, ring) = match bits {
+            IntegerWidth::Narrow => {
+                (Width::Bits32, Ring::Narrow(Bounds { members: workers, range: LARGEST, weight }))
+            }
+            IntegerWidth::Wide => (Width::Bits64, Ring::Wide),
+        };
+        let shapes = [("delta", size)];
+        let terms = Terms {
+            run: RUN.to_owned(),
+            round: 0,
+            task: [0; 32],
+            width,
+            length: ring::length(&FOLDS, &shapes) as u64,
+            min_updates: 2,
+        };
+        let introduce = |index: usize| {
+            let Identity { name, mask_key, vouching_key, .. } = identity(index);
+            Introduction::new(RUN, &name, &mask_key, &vouching_key)
+        };
+        let members = (0..workers).map(introduce).collect();
+        let mut checking = 0.0;
+        let circle =
+            timed(&mut checking, || Circle::new(terms, members)).map_err(BenchmarkError::internal)?;
+        let silent: BTreeSet<usize> = (0..lost).map(|at| at * workers / lost).collect();
+        let present = (0..workers).filter(|index| !silent.contains(index)).collect();
+        let update = (0..size).map(|at| (at % 1_013) as f32 * 1e-4 - 0.05).collect();
+        Ok(Self { circle, checking, present, shapes, ring, update })
+    }
+
+    /// The updates as everybody sees them.
+    fn plain(&self) -> (Cost, Mean) {
+        let mut cost = Cost { client_bytes: size_of_val(&self.update[..]), ..Cost::default() };
+        let mut accumulators = accumulators_of(FOLDS.to_vec(), &self.shapes);
+        timed(&mut cost.client, || black_box(blake3::hash(bytemuck::cast_slice(&self.update))));
+        for index in &self.present {
+            timed(&mut cost.coordinator, || {
+                coordinator::fold(&mut accumulators, &self.shapes, &self.update, &facts(*index));
+            });
+        }
+        (cost, digest_by_parts(&mut accumulators[0]))
+    }
+
+    /// Mean of the same updates in 32 bits, whose integers are coarser.
+    fn narrow_mean(&self) -> Result<Mean, BenchmarkError> {
+        let mut sum = vec![0_i32; ring::length(&FOLDS, &self.shapes)];
+        for index in &self.present {
+            i32::combine(&mut sum, self.integers(*index)?.as_ref(), Sign::Plus);
+        }
+        let decoded = self.ring.decode(&FOLDS, &self.shapes, Integers::Narrow(sum), self.present.len());
+        Ok(digest(&decoded.map_err(BenchmarkError::internal)?.0))
+    }
+
+    fn integers(&self, index: usize) -> Result<Integers, BenchmarkError> {
+        let words = self.ring.encode(&FOLDS, &self.shapes, &self.update, &facts(index), Some(0.5));
+        words.map_err(BenchmarkError::internal)
+    }
+
+    /// Masks the updates, and takes the masks off their sum.
+    fn masked(mut self) -> Result<(Cost, Mean), BenchmarkError> {
+        let mut cost = Cost::default();
+        let mut uploads = MaskedUploads::default();
+        let mut records = BTreeMap::new();
+        for index in &self.present {
+            let (words, sealed, record) = timed(&mut cost.client, || self.upload(*index))?;
+            let integers: &[u8] = words.as_ref();
+            cost.client_bytes = integers.len() + sealed.len();
+            records.insert(*index, record);
+            let name = self.circle.name(*index);
+            let added = timed(&mut cost.coordinator, || match words {
+                Integers::Narrow(words) => uploads.add_parts(&self.circle, name, words, &sealed),
+                Integers::Wide(words) => uploads.add_parts(&self.circle, name, words, &sealed),
+            });
+            added.map_err(BenchmarkError::internal)?;
+        }
+        cost.client = cost.client / self.present.len() as f64 + self.checking;
+        // Workers hold the update, and the coordinator does not.
+        self.update = Vec::new();
+        let masks = self.open(&uploads, records, &mut cost)?;
+        let decoded = timed(&mut cost.coordinator, || {
+            let mut sum = uploads.into_sum();
+            coordinator::unmask(&mut sum, &masks);
+            self.ring.decode(&FOLDS, &self.shapes, sum, self.present.len())
+        });
+        Ok((cost, digest(&decoded.map_err(BenchmarkError::internal)?.0)))
+    }
+
+    /// Upload of a worker: masked integers, the bytes behind them, and what it remembers of it.
+    fn upload(&self, index: usize) -> Result<(Integers, Vec<u8>, Record), BenchmarkError> {
+        let mut words = self.integers(index)?;
+        // By that it knows the update after a restart.
+        black_box(blake3::hash(words.as_ref()));
+        let mut worker = self.participant(index, Record::default());
+        let secret = UploadSecret(key(index, 3));
+        let masked = match worker.handle(Event::Trained { round: 0, task: [0; 32], secret }).pop() {
+            Some(Action::Upload { masked, .. }) => *masked,
+            other => return Err(BenchmarkError::internal(format!("a worker does not upload: {other:?}"))),
+        };
+        match &mut words {
+            Integers::Narrow(words) => masked.masks.apply(0, words),
+            Integers::Wide(words) => masked.masks.apply(0, words),
+        }
+        black_box(blake3::Hasher::new().update(words.as_ref()).update(&masked.sealed).finalize());
+        Ok((words, masked.sealed, worker.record().clone()))
+    }
+
+    /// A worker that has accepted the circle, as it is after each restart.
+    fn participant(&self, index: usize, record: Record) -> Participant {
+        let owner = Owner { least: 3, keys: BTreeMap::new(), is_closed: false };
+        let mut worker = Participant::new(identity(index), owner, record);
+        worker.handle(Event::Members(Box::new(self.circle.clone())));
+        worker
+    }
+
+    /// Lets the helpers that are there vote for the set and give their shares; gives the masks that are left on the sum.
+    fn open(
+        &self,
+        uploads: &MaskedUploads,
+        mut records: BTreeMap<usize, Record>,
+        cost: &mut Cost,
+    ) -> Result<Masks, BenchmarkError> {
+        let salts = uploads.salts();
+        let parts = uploads.parts(&self.circle);
+        let begin = || Closing::new(self.circle.clone(), uploads.receipts().clone()).map_err(too_few);
+        let closing = timed(&mut cost.coordinator, || {
+            let misfit = uploads.misfit(&self.circle);
+            misfit.map_or_else(begin, |misfit| Err(BenchmarkError::internal(misfit.reason)))
+        });
+        let mut closing = closing?;
+        let helping = self.circle.helping();
+        let there = (0..helping.len()).filter(|helper| records.contains_key(&helping[*helper]));
+        let mut steps: VecDeque<Step> =
+            there.clone().flat_map(|helper| closing.handle(News::Joined(helper))).collect();
+        let helpers = there.count();
+        let mut helped = 0.0;
+        while let Some(step) = steps.pop_front() {
+            let (helper, event) = match step {
+                Step::AskVote(helper) => (helper, Event::Close { round: 0, salts: salts.clone() }),
+                Step::AskShares { helper, votes } => {
+                    let sealed = timed(&mut cost.coordinator, || bundle(&self.circle, helper, &parts));
+                    cost.helper_bytes = sealed.len();
+                    let set = salts.keys().copied().collect();
+                    (helper, Event::Open { round: 0, opening: Opening { set, votes, sealed } })
+                }
+                Step::Unmask(masks) => {
+                    cost.helper = helped / helpers as f64;
+                    return Ok(masks);
+                }
+                other => {
+                    return Err(BenchmarkError::internal(format!("the masks stay on the sum: {other:?}")));
+                }
+            };
+            let record = records.entry(helping[helper]).or_default();
+            let answer = timed(&mut helped, || {
+                let mut worker = self.participant(helping[helper], record.clone());
+                let answer = worker.handle(event).pop();
+                *record = worker.record().clone();
+                answer
+            });
+            let news = match answer {
+                Some(Action::Vote { signature, .. }) => News::Voted { helper, signature },
+                Some(Action::Reveal { shares, .. }) => {
+                    cost.helper_bytes += shares.len();
+                    News::Revealed { helper, shares }
+                }
+                other => return Err(BenchmarkError::internal(format!("a helper does not help: {other:?}"))),
+            };
+            steps.extend(timed(&mut cost.coordinator, || closing.handle(news)));
+        }
+        Err(too_few("they cannot take the masks off"))
+    }
+}
+
+fn too_few(why: impl std::fmt::Display) -> BenchmarkError {
+    BenchmarkError::new(
+        FailureKind::Failed,
+        format!("too few workers are left, choose a smaller `--lost`: {why}"),
+    )
+}
+
+fn key(index: usize, purpose: u8) -> [u8; 32] {
+    let mut key = [purpose; 32];
+    // Curves ignore the first bits.
+    key[8..16].copy_from_slice(&(index as u64).to_le_bytes());
+    key
+}
+
+fn identity(index: usize) -> Identity {
+    Identity {
+        name: format!("w{index:04}"),
+        mask_key: MaskKey::new(key(index, 1)),
+        vouching_key: VouchingKey::new(&key(index, 2)),
+        federation: FederationSecret([9; 32]),
+    }
+}
+
+fn facts(index: usize) -> UploadFacts {
+    UploadFacts { examples: 100 + index as u64, steps: 1, lr: 0.1 }
+}
+
+fn digest(means: &Vectors) -> Mean {
+    blake3::hash(bytemuck::cast_slice(&means[FOLDS[0].into]))
+}
+
+/// The same of a sum, whose mean is never in memory as a whole: a coordinator moves its model so.
+fn digest_by_parts(accumulator: &mut Accumulator) -> Mean {
+    let mut hasher = blake3::Hasher::new();
+    let (sum, unit) = accumulator.drain().unwrap_or_default();
+    for sum in sum.chunks_mut(1 << 16) {
+        let mut mean = vec![0.0; sum.len()];
+        drain_into(&mut mean, sum, unit);
+        hasher.update(bytemuck::cast_slice(&mean));
+    }
+    hasher.finalize()
+}

@@ -1,0 +1,202 @@
+//! Measures what federation costs in the simulator: the same local runs with and without it, in this process,
+//! on the same threads, in turns; and how memory grows with the number of clients, each in a process of its
+//! own.
+
+use crate::{BenchmarkError, FailureKind, process};
+use data::Dataset;
+use engine::Model;
+use proto::spec::RunSpec;
+use serde_json::{Value, json};
+use simulation::{
+    parallel::in_order,
+    training::{self, LocalWork, Notice, Setup, Shares, Stop, bare},
+};
+use std::{
+    path::PathBuf,
+    process::Command,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// Run that the simulator benchmark measures.
+#[derive(Debug, Clone)]
+pub struct SimulationOptions {
+    /// Virtual clients.
+    pub clients: u32,
+    /// Share of them in a round.
+    pub fraction: f64,
+    /// Rounds of each simulation.
+    pub rounds: u64,
+    /// Passes over a client's data in a round.
+    pub epochs: u32,
+    /// Examples of a step.
+    pub batch: u32,
+    /// fedavg, or any other.
+    pub algorithm: String,
+    /// A folder with MNIST or another data set of images; without it procedural digits.
+    pub data: Option<PathBuf>,
+    /// Numbers of clients whose simulations' memory is measured.
+    pub memory: Vec<u32>,
+    /// Clients that run side by side; 0: one for each core.
+    pub threads: usize,
+}
+
+/// Drawn when no data is given: as many as MNIST has.
+pub const DIGITS: u32 = 60_000;
+
+/// Seconds and processor seconds.
+type Cost = (f64, f64);
+
+impl SimulationOptions {
+    /// Returns the run that is measured.
+    pub fn spec(&self) -> Result<RunSpec, BenchmarkError> {
+        let name = if self.data.is_some() { "data" } else { "digits" };
+        let Self { rounds, fraction, epochs, batch, algorithm, .. } = self;
+        RunSpec::from_toml(&format!(
+            "name='bench'\nrounds={rounds}\nseed=1\n[model]\nkind='mlp'\n[data]\nname='{name}'\n\
+             partition={{kind='iid'}}\n[algorithm]\nkind='{algorithm}'\n[local]\nbatch={batch}\nlr=0.05\n\
+             epochs={epochs}\n[cohort]\nfraction={fraction:?}\n[evaluation]\nevery=0\n"
+        ))
+        .map_err(BenchmarkError::usage)
+    }
+}
+
+/// Measures the simulator on the examples in `train`, and returns the result as a JSON object.
+pub fn measure(options: &SimulationOptions, train: &Dataset) -> Result<Value, BenchmarkError> {
+    let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let threads = if options.threads == 0 { cores() } else { options.threads };
+    let spec = options.spec()?;
+    let mut bare = Vec::new();
+    let mut whole = Vec::new();
+    let mut cohort = 0;
+    for _ in 0..3 {
+        let (cost, members) = simulated(options, &spec, train, threads)?;
+        whole.push(cost);
+        cohort = members.first().map_or(0, Vec::len);
+        bare.push(alone(options, &spec, train, &members, threads)?);
+    }
+    let memory =
+        options.memory.iter().map(|clients| peak(options, *clients)).collect::<Result<Vec<_>, _>>()?;
+    let least = |costs: &[Cost], part: fn(&Cost) -> f64| costs.iter().map(part).fold(f64::INFINITY, f64::min);
+    let bare_s = least(&bare, |c| c.0);
+    let whole_s = least(&whole, |c| c.0);
+    let bare_cpu = least(&bare, |c| c.1);
+    let whole_cpu = least(&whole, |c| c.1);
+    let result = json!({
+        "clients": options.clients, "cohort": cohort, "rounds": options.rounds, "epochs": options.epochs,
+        "threads": threads, "bare_seconds": bare_s, "simulation_seconds": whole_s,
+        "bare_cpu_seconds": bare_cpu, "simulation_cpu_seconds": whole_cpu,
+        "overhead": whole_s / bare_s - 1.0, "cpu_overhead": whole_cpu / bare_cpu - 1.0,
+        "clients_per_second": cohort as f64 * options.rounds as f64 / whole_s,
+        "rounds_per_second": options.rounds as f64 / whole_s, "memory": memory,
+    });
+    Ok(result)
+}
+
+/// A simulation of the rounds; gives the cohorts, too.
+fn simulated(
+    options: &SimulationOptions,
+    spec: &RunSpec,
+    train: &Dataset,
+    threads: usize,
+) -> Result<(Cost, Vec<Vec<String>>), BenchmarkError> {
+    let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
+    let setup = Setup {
+        spec: spec.clone(),
+        clients: options.clients as usize,
+        train: train.clone(),
+        test: None,
+        threads,
+        folder: folder.path().to_owned(),
+        placement: engine::cuda::Placement::default(),
+        checkpoint: Duration::from_secs(5),
+        memory: 1 << 30,
+        reproducible_noise: false,
+        stop: Stop::default(),
+        own: None,
+        answers: None,
+    };
+    let mut began = None;
+    let mut ended = None;
+    let mut cohorts = Vec::new();
+    training::run(&setup, &mut |notice| match notice {
+        // Everything before the first round is setting up.
+        Notice::Event(proto::event::RunEvent::RoundOpened { cohort, .. }) => {
+            began.get_or_insert_with(now);
+            cohorts.push(cohort.clone());
+        }
+        Notice::Event(proto::event::RunEvent::RoundCommitted { .. }) => ended = Some(now()),
+        _ => {}
+    })
+    .map_err(BenchmarkError::internal)?;
+    let cost = began.zip(ended).map(|(from, to)| (to.0.saturating_sub(from.0).as_secs_f64(), to.1 - from.1));
+    Ok((cost.ok_or_else(|| BenchmarkError::internal("no round was committed"))?, cohorts))
+}
+
+/// Since the program's start, and processor seconds.
+fn now() -> (Duration, f64) {
+    static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
+    let start = *START.get_or_init(Instant::now);
+    (start.elapsed(), process::cpu_seconds(std::process::id()).unwrap_or(0.0))
+}
+
+/// Does the local runs of the same cohorts, and nothing else.
+///
+/// Each round begins where the first client of the round before ended: initial weights leave more zeros behind their
+/// rectifiers than trained ones, and those make steps cheaper.
+fn alone(
+    options: &SimulationOptions,
+    spec: &RunSpec,
+    train: &Dataset,
+    cohorts: &[Vec<String>],
+    threads: usize,
+) -> Result<Cost, BenchmarkError> {
+    let division = spec.data.partition.clone().unwrap_or(proto::spec::PartitionSpec::Iid {});
+    let shares = Shares::divide(train, &division, options.clients as usize, spec.seed)
+        .map_err(BenchmarkError::internal)?;
+    let model = Model::new(&spec.model, train.info()).map_err(BenchmarkError::internal)?;
+    let spec = Arc::new(spec.clone());
+    let mut w = Arc::new(model.initial(spec.seed));
+    let number = |name: &String| name.strip_prefix(training::CLIENT)?.parse::<usize>().ok()?.checked_sub(1);
+    let began = now();
+    for (round, cohort) in cohorts.iter().enumerate() {
+        let clients: Vec<usize> = cohort.iter().filter_map(number).collect();
+        let runs = in_order(threads, clients.len(), |at| {
+            let examples = shares.of(clients[at]);
+            let work = LocalWork { spec: &spec, model: &model, examples: &examples, w: &w };
+            bare(&work, clients[at], round as u64).map(|result| (at == 0).then_some(result.run.end))
+        });
+        let ends: Vec<_> = runs.into_iter().collect::<Result<_, _>>().map_err(BenchmarkError::internal)?;
+        w = ends.into_iter().flatten().next().map_or(w, Arc::new);
+    }
+    let ended = now();
+    Ok((ended.0.saturating_sub(began.0).as_secs_f64(), ended.1 - began.1))
+}
+
+/// Peak memory of a simulation of so many clients with the same cohort, in a process of its own.
+fn peak(options: &SimulationOptions, clients: u32) -> Result<Value, BenchmarkError> {
+    let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
+    let file = folder.path().join("run.toml");
+    let mut spec = options.spec()?;
+    spec.cohort.fraction = None;
+    spec.cohort.size = Some((f64::from(options.clients) * options.fraction).round().max(1.0) as usize);
+    let text = toml::to_string(&spec).map_err(BenchmarkError::internal)?;
+    std::fs::write(&file, text).map_err(|error| {
+        BenchmarkError::new(FailureKind::Create, format!("cannot write {}: {error}", file.display()))
+    })?;
+    let program = std::env::current_exe().map_err(BenchmarkError::internal)?;
+    let mut command = Command::new(program);
+    command.arg("simulate").arg(&file).args(["--json", "--clients", &clients.to_string()]);
+    command.args(["--examples", &DIGITS.to_string(), "--threads", &options.threads.to_string()]);
+    command.arg("--out").arg(folder.path().join("out"));
+    if let Some(data) = &options.data {
+        command.arg("--data").arg(data);
+    }
+    let done = command.output().map_err(BenchmarkError::internal)?;
+    if !done.status.success() {
+        let text = String::from_utf8_lossy(&done.stderr).into_owned();
+        return Err(BenchmarkError::new(FailureKind::Failed, format!("{clients} clients: {text}")));
+    }
+    let summary: Value = serde_json::from_slice(&done.stdout).map_err(BenchmarkError::internal)?;
+    Ok(json!({"clients": clients, "peak_bytes": summary["peak_bytes"]}))
+}

@@ -1,0 +1,222 @@
+//! A long run while workers leave, are killed, come and come back: the coordinator's memory, open files
+//! and disk must not grow beyond what the run needs.
+
+use super::crowd::Crowd;
+use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
+use data::Source;
+use proto::event::Metrics;
+use std::{
+    collections::VecDeque,
+    path::{Path, PathBuf},
+};
+
+/// Samples that are taken over the run.
+const SAMPLES: u32 = 40;
+/// Resident memory may differ by so much between the first and the last third: allocators keep pages.
+const MEMORY_SLACK: f64 = 8e6;
+
+/// Size of the soak test.
+#[derive(Debug, Clone)]
+pub struct SoakOptions {
+    /// Rounds.
+    pub rounds: u32,
+    /// Workers that are there at the same time.
+    pub workers: u32,
+    /// Scalars of the model.
+    pub parameters: u32,
+    /// Encrypts, and everybody has a certificate.
+    pub tls: bool,
+}
+
+/// One look at the coordinator.
+#[derive(Debug, Clone, Copy)]
+pub struct Sample {
+    round: u64,
+    /// Resident memory, in bytes.
+    pub resident: u64,
+    /// Number of open files.
+    pub files: usize,
+    /// Size of the state folder, in bytes.
+    pub disk: u64,
+}
+
+/// Observations of a soak test.
+#[derive(Debug, Default)]
+pub struct Measured {
+    /// Resource samples, in the order of rounds.
+    pub samples: Vec<Sample>,
+    /// Number of workers started.
+    pub joined: u32,
+    /// Number of rounds with an incomplete cohort.
+    pub short: u64,
+    /// Duration of the run, in seconds.
+    pub seconds: f64,
+}
+
+/// Runs the rounds and samples the coordinator's resources. `on_round` receives the number of completed rounds.
+pub async fn measure<C: Cluster>(
+    options: &SoakOptions,
+    on_round: &dyn Fn(u64),
+) -> Result<Measured, BenchmarkError> {
+    C::raise_file_limit();
+    let folder = tempfile::Builder::new().prefix("starling-soak-").tempdir();
+    let folder = folder
+        .map_err(|error| BenchmarkError::new(FailureKind::Create, format!("temporary folder: {error}")))?;
+    let data = ("bench".to_owned(), Source::Digits { train: 10, test: 10, seed: 0 });
+    let plan = ClusterPlan { folder: folder.path().to_owned(), workers: 0, data, tls: options.tls };
+    let mut fleet = C::interruptible(C::start(&plan)).await?;
+    let mut crowd = Crowd::new(&plan, fleet.url())?;
+    let store = plan.folder.join("coordinator");
+    let measured = C::interruptible(one(options, &mut fleet, &mut crowd, &store, on_round)).await;
+    let left = crowd.leave().await;
+    let stopped = fleet.stop().await;
+    let measured = measured?;
+    left?;
+    stopped?;
+    Ok(measured)
+}
+
+/// Workers that are here and those that are away; names come back in order.
+struct Shift {
+    here: VecDeque<String>,
+    away: VecDeque<String>,
+    turns: u32,
+}
+
+impl Shift {
+    fn new(workers: u32) -> Self {
+        let names = |range: std::ops::Range<u32>| range.map(|number| format!("w{number}")).collect();
+        Self { here: names(0..workers), away: names(workers..2 * workers), turns: 0 }
+    }
+
+    /// The oldest leaves, the one that was away for longest comes.
+    fn turn(&mut self, crowd: &mut Crowd) -> Result<(), BenchmarkError> {
+        let (Some(leaves), Some(comes)) = (self.here.pop_front(), self.away.pop_front()) else {
+            return Ok(());
+        };
+        if self.turns.is_multiple_of(2) {
+            crowd.kill(&leaves);
+        } else {
+            crowd.ask_to_leave(&leaves);
+        }
+        crowd.add(&comes)?;
+        self.turns += 1;
+        self.away.push_back(leaves);
+        self.here.push_back(comes);
+        Ok(())
+    }
+}
+
+async fn one(
+    options: &SoakOptions,
+    fleet: &mut impl Cluster,
+    crowd: &mut Crowd,
+    store: &Path,
+    on_round: &dyn Fn(u64),
+) -> Result<Measured, BenchmarkError> {
+    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator is gone"))?;
+    let mut shift = Shift::new(options.workers);
+    shift.here.iter().try_for_each(|name| crowd.add(name))?;
+    let submitted = fleet.submit(spec(options)).await?;
+    let every = u64::from((options.rounds / SAMPLES).max(1));
+    let mut measured = Measured { joined: options.workers, ..Measured::default() };
+    let began = std::time::Instant::now();
+    let each = |metrics: &Metrics| {
+        on_round(metrics.round + 1);
+        measured.short += u64::from(metrics.participants < cohort(options) as usize);
+        if metrics.round.is_multiple_of(every) {
+            let resident = process::resident_memory(id).unwrap_or(0);
+            let files = process::open_files(id).unwrap_or(0);
+            let disk = disk_usage(store).unwrap_or(0);
+            measured.samples.push(Sample { round: metrics.round, resident, files, disk });
+        }
+        measured.joined += 1;
+        shift.turn(crowd)
+    };
+    fleet.follow(&submitted, each).await?;
+    measured.seconds = began.elapsed().as_secs_f64();
+    Ok(measured)
+}
+
+/// Half of those who are here: one who leaves is missed now and then.
+fn cohort(options: &SoakOptions) -> u32 {
+    options.workers / 2
+}
+
+fn spec(options: &SoakOptions) -> String {
+    let SoakOptions { rounds, parameters, .. } = options;
+    let (cohort, fewest) = (cohort(options), cohort(options) / 2);
+    format!(
+        "name = \"soak\"\nrounds = {rounds}\n[model]\nkind = \"flat\"\nparameters = {parameters}\n\
+         [data]\nname = \"bench\"\n[algorithm]\nkind = \"scaffold\"\n[local]\nsteps = 1\nbatch = 1\n\
+         [cohort]\nsize = {cohort}\nmin_workers = {cohort}\nmin_updates = {fewest}\ndeadline_s = 10\nrejoin_s = 1\n\
+         [evaluation]\nevery = 0\n"
+    )
+}
+
+/// Bytes of all files under a folder.
+fn disk_usage(folder: &Path) -> std::io::Result<u64> {
+    let mut folders = vec![PathBuf::from(folder)];
+    let mut bytes = 0;
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(folder)?.flatten() {
+            // A file may vanish in this instant.
+            let Ok(about) = entry.metadata() else { continue };
+            if about.is_dir() { folders.push(entry.path()) } else { bytes += about.len() }
+        }
+    }
+    Ok(bytes)
+}
+
+/// The mean of the last third less the mean of the first, without the very first sample.
+fn growth(samples: &[Sample], of: impl Fn(&Sample) -> f64) -> f64 {
+    let samples = &samples[samples.len().min(1)..];
+    let third = (samples.len() / 3).max(1);
+    let mean = |part: &[Sample]| part.iter().map(&of).sum::<f64>() / part.len().max(1) as f64;
+    mean(&samples[samples.len().saturating_sub(third)..]) - mean(&samples[..third.min(samples.len())])
+}
+
+/// Resources that grew beyond what the run needs (none: empty), and how memory, files and disk grew.
+pub fn grown(options: &SoakOptions, samples: &[Sample]) -> (Vec<&'static str>, f64, f64, f64) {
+    let memory = growth(samples, |sample| sample.resident as f64);
+    let files = growth(samples, |sample| sample.files as f64);
+    let span = growth(samples, |sample| sample.round as f64).max(1.0);
+    let disk = growth(samples, |sample| sample.disk as f64) / span;
+    let mut grown = Vec::new();
+    if memory > MEMORY_SLACK + 0.1 * samples.first().map_or(0.0, |sample| sample.resident as f64) {
+        grown.push("memory");
+    }
+    // Up to one connection more for each worker may be on its way out.
+    if files > f64::from(options.workers) {
+        grown.push("open files");
+    }
+    // The log of a round, and less than a vector that stays behind.
+    if disk > f64::from(options.parameters) * 2.0 {
+        grown.push("disk");
+    }
+    (grown, memory, files, disk)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_grows_is_named() {
+        let options = SoakOptions { rounds: 100, workers: 8, parameters: 10_000, tls: false };
+        let run = |memory: u64, files: usize, disk: u64| -> Vec<Sample> {
+            let of = |n: u64| Sample {
+                round: n * 10,
+                resident: 30_000_000 + n * memory,
+                files: 20 + n as usize * files,
+                disk: 1_000_000 + n * disk,
+            };
+            (0..10).map(of).collect()
+        };
+        assert!(grown(&options, &run(10_000, 0, 20_000)).0.is_empty());
+        assert_eq!(grown(&options, &run(3_000_000, 0, 0)).0, ["memory"]);
+        assert_eq!(grown(&options, &run(0, 3, 0)).0, ["open files"]);
+        // A vector of 40 kB each round.
+        assert_eq!(grown(&options, &run(0, 0, 400_000)).0, ["disk"]);
+    }
+}

@@ -1,0 +1,178 @@
+//! How long a training step takes, what it needs, and how that compares with PyTorch.
+//!
+//! Each row of the table has a process of its own, and PyTorch another one; they take turns in short
+//! blocks, so that both see the same machine. A busy machine shows in the wall time first: the
+//! processor time of a step says what was computed.
+
+mod cases;
+pub mod gpu;
+mod peer;
+mod serve;
+
+pub use cases::NAMES;
+pub use serve::serve;
+
+use crate::{BenchmarkError, OnResult};
+use cases::Case;
+use engine::cuda::{Choice, Precision};
+use page::table;
+use peer::{Measured, Peer, Python};
+use serde_json::{Value, json};
+use std::path::PathBuf;
+
+/// Cases that the training step benchmark measures.
+#[derive(Debug, Clone)]
+pub struct TrainOptions {
+    /// Models, by their short names: mlp, lenet, cnn-28, cnn-32, char-lstm, char-gpt, resnet18-gn.
+    pub models: Vec<String>,
+    /// Batch sizes.
+    pub batch: Vec<u16>,
+    /// Thread counts on the CPU.
+    pub threads: Vec<u16>,
+    /// Numbers of clients that train concurrently on a GPU.
+    pub clients: Vec<u16>,
+    /// Where the step runs: cpu, cuda or cuda:N.
+    pub device: Choice,
+    /// On a GPU, what products are computed in.
+    pub precision: Vec<Precision>,
+    /// Seconds of steps for each row, at least three steps.
+    pub seconds: f64,
+    /// Measures PyTorch in turns with the engine and prints the ratio.
+    pub against_torch: bool,
+    /// The Python that has PyTorch.
+    pub python: PathBuf,
+}
+
+/// One line of the result.
+#[derive(Debug)]
+pub struct Row {
+    case: Case,
+    parameters: u64,
+    ours: Measured,
+    torch: Option<(String, Measured)>,
+}
+
+/// Progress of the benchmark on the CPU.
+#[derive(Debug)]
+pub enum TrainProgress {
+    /// The case with this description is about to be measured.
+    Started(String),
+    /// A case has been measured. The value is its result as a JSON object.
+    Finished(Value),
+}
+
+/// Measures every combination of model, batch size and thread count on the CPU.
+pub fn measure(
+    options: &TrainOptions,
+    on_progress: OnResult<'_, TrainProgress>,
+) -> Result<Vec<Row>, BenchmarkError> {
+    let cases = options.models.iter().map(|model| cases::find(model)).collect::<Result<Vec<_>, _>>()?;
+    let python = options.against_torch.then(|| Python::new(&options.python)).transpose()?;
+    let mut rows = Vec::new();
+    for (model, batch, threads) in cases
+        .iter()
+        .flat_map(|model| options.batch.iter().map(move |batch| (model, *batch)))
+        .flat_map(|(model, batch)| options.threads.iter().map(move |threads| (model, batch, *threads)))
+    {
+        let case = Case { batch, threads, ..model.clone() };
+        on_progress(TrainProgress::Started(format!("{}, batch {batch}, {threads} threads", case.name)))?;
+        let row = Row::measure(case, options.seconds, python.as_ref())?;
+        on_progress(TrainProgress::Finished(row.json()))?;
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
+impl Row {
+    fn measure(case: Case, seconds: f64, python: Option<&Python>) -> Result<Self, BenchmarkError> {
+        let mut ours = Peer::engine(&case)?;
+        let mut torch = python.map(|python| Peer::torch(&case, python)).transpose()?;
+        // The first steps warm caches and allocators, and say how many fit a block.
+        let first = ours.steps(2)?.median();
+        torch.as_mut().map(|torch| torch.steps(2)).transpose()?;
+        let mut mine = Measured::default();
+        let mut theirs = Measured::default();
+        let block = ((seconds * 1e3 / first / BLOCKS as f64).round() as usize).clamp(1, 2_000);
+        for _ in 0..BLOCKS {
+            mine.add(ours.steps(block)?);
+            if let Some(torch) = &mut torch {
+                theirs.add(torch.steps(block)?);
+            }
+        }
+        let parameters = ours.parameters();
+        let torch = torch.map(|torch| (torch.version().to_owned(), theirs));
+        Ok(Self { case, parameters, ours: mine, torch })
+    }
+
+    /// Engine to PyTorch: of the median wall times and of the processor times.
+    fn ratios(&self) -> Option<(f64, f64)> {
+        let (_, torch) = self.torch.as_ref()?;
+        Some((self.ours.median() / torch.median(), self.ours.processor() / torch.processor()))
+    }
+
+    fn json(&self) -> Value {
+        let Case { name, batch, threads, .. } = &self.case;
+        let mut value = json!({
+            "model": name,
+            "batch": batch,
+            "threads": threads,
+            "device": "cpu",
+            "parameters": self.parameters,
+        });
+        let object = value.as_object_mut().expect("an object was just made");
+        object.extend(self.ours.json());
+        if let (Some((version, torch)), Some((wall, processor))) = (&self.torch, self.ratios()) {
+            let mut fields = torch.json();
+            fields.insert("version".into(), json!(version));
+            object.insert("torch".into(), Value::Object(fields));
+            object.insert("wall_ratio".into(), json!(wall));
+            object.insert("processor_ratio".into(), json!(processor));
+        }
+        value
+    }
+}
+
+/// Turns that engine and PyTorch take.
+const BLOCKS: usize = 5;
+
+/// Formats the rows as a table.
+pub fn print(rows: &[Row]) -> String {
+    let mut heading = vec!["model", "batch", "threads", "wall ms", "processor ms", "memory"];
+    if rows.iter().any(|row| row.torch.is_some()) {
+        heading.extend(["torch wall", "torch processor", "torch memory", "wall ratio", "processor ratio"]);
+    }
+    let cells = |row: &Row| {
+        let measured = |m: &Measured| {
+            [format!("{:.2}", m.median()), format!("{:.2}", m.processor()), table::bytes(m.memory())]
+        };
+        let mut cells = vec![row.case.name.clone(), row.case.batch.to_string(), row.case.threads.to_string()];
+        cells.extend(measured(&row.ours));
+        if let (Some((_, torch)), Some((wall, processor))) = (&row.torch, row.ratios()) {
+            cells.extend(measured(torch));
+            cells.extend([format!("{wall:.2}"), format!("{processor:.2}")]);
+        }
+        cells
+    };
+    table::table(&heading, &rows.iter().map(cells).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_has_every_field_that_the_help_promises() {
+        let measured = |ms: f64| Measured::of(vec![ms, 3.0 * ms, 2.0 * ms], 9.0 * ms, 7);
+        let case = Case { batch: 5, threads: 2, ..cases::find("mlp").unwrap() };
+        let torch = Some(("torch 9".to_owned(), measured(2.0)));
+        let row = Row { case, parameters: 11, ours: measured(1.0), torch };
+        let value = row.json();
+        assert_eq!(value["wall_ms_median"], 2.0);
+        assert_eq!(value["wall_ms_min"], 1.0);
+        assert_eq!((&value["processor_ms"], &value["memory_bytes"]), (&json!(3.0), &json!(7)));
+        assert_eq!((&value["wall_ratio"], &value["processor_ratio"]), (&json!(0.5), &json!(0.5)));
+        assert_eq!(value["torch"]["version"], "torch 9");
+        let text = print(&[row]);
+        assert!(text.contains("0.50") && text.contains("mlp"), "{text}");
+    }
+}

@@ -1,0 +1,250 @@
+//! Attacks what workers do, by the trainer's own code: noise on steps, on uploads, and in shares of them.
+
+use super::{AuditOptions, CANARY, LENGTH, Target};
+use crate::ExperimentError;
+use algorithms::Vectors;
+use coordinator::private::PrivateAggregator;
+use data::{Dataset, Source, Split};
+use engine::Model;
+use privacy::{
+    Adjacency, Event, Ledger, Unit,
+    shares::{Noise, Shares},
+};
+use proto::spec::RunSpec;
+use std::{num::NonZeroU64, sync::Arc};
+use training::{LocalNoise, NoisySteps, PrivacyPlan};
+
+/// A run with this section; `norm` and `noise` are those that are applied or those that are claimed.
+fn spec(options: &AuditOptions, rest: &str, norm: f64, noise: f64) -> Result<RunSpec, ExperimentError> {
+    let text = format!(
+        "name='audit'\nrounds={}\n{rest}\nclip_norm={norm:e}\nnoise_multiplier={noise:e}\ndelta={:e}\n",
+        options.rounds, options.delta
+    );
+    RunSpec::from_toml(&text).map_err(ExperimentError::usage)
+}
+
+fn plan(spec: &RunSpec, length: usize) -> Result<Arc<PrivacyPlan>, ExperimentError> {
+    let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
+    let plan = PrivacyPlan::of(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
+    plan.map(Arc::new).ok_or_else(|| ExperimentError::internal("the run promises nothing"))
+}
+
+/// A ledger of as many of these as there are rounds.
+fn paid(
+    options: &AuditOptions,
+    unit: Unit,
+    adjacency: Adjacency,
+    event: &Event,
+) -> Result<Ledger, ExperimentError> {
+    let rounds = NonZeroU64::new(u64::from(options.rounds)).unwrap_or(NonZeroU64::MIN);
+    let mut ledger = Ledger::new(unit, adjacency);
+    let event = Event { count: event.count.saturating_mul(rounds), ..event.clone() };
+    ledger.record(event).map_err(ExperimentError::usage)?;
+    Ok(ledger)
+}
+
+/// Local privacy: the canary uploads one thing or its opposite.
+pub(super) struct Uploads {
+    options: AuditOptions,
+    claimed: Arc<PrivacyPlan>,
+    actual: Arc<PrivacyPlan>,
+}
+
+impl Uploads {
+    pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
+        let rest = format!(
+            "model={{kind='flat',parameters={LENGTH}}}\ndata={{name='audit'}}\n[privacy]\nunit='client'\n\
+             adjacency='replace_one'\nmechanism='local_gaussian'\nsampling={{kind='everyone'}}"
+        );
+        let (norm, noise) = options.actual()?;
+        let claimed = spec(options, &rest, 1.0, options.noise_multiplier.get())?;
+        let actual = spec(options, &rest, norm, noise.get())?;
+        Ok(Self {
+            options: options.clone(),
+            claimed: plan(&claimed, LENGTH)?,
+            actual: plan(&actual, LENGTH)?,
+        })
+    }
+}
+
+impl Target for Uploads {
+    fn ledger(&self) -> Result<Ledger, ExperimentError> {
+        paid(&self.options, Unit::Client, Adjacency::ReplaceOne, self.claimed.cost())
+    }
+
+    fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {
+        let sign = if canary { 1.0 } else { -1.0 };
+        let mut score = 0.0;
+        for round in 0..u64::from(self.options.rounds) {
+            let key = self.options.key(number * u64::from(self.options.rounds) + round);
+            let private = LocalNoise::new(Arc::clone(&self.actual), key);
+            let values = Arc::new(vec![sign * CANARY, 0.0, 0.0, 0.0]);
+            let mut upload = Vectors::from([("delta".to_owned(), values)]);
+            private.protection(&[]).close(&mut upload).map_err(ExperimentError::internal)?;
+            score += f64::from(upload["delta"][0]);
+        }
+        Ok(score)
+    }
+}
+
+/// DP-SGD on two records, or without the first of them, at fixed weights.
+pub(super) struct Steps {
+    options: AuditOptions,
+    claimed: Arc<PrivacyPlan>,
+    actual: Arc<PrivacyPlan>,
+    model: Model,
+    weights: Vec<f32>,
+    /// Records with the canary, and without.
+    data: [Dataset; 2],
+    /// Unit vector along the canary's gradient.
+    direction: Vec<f32>,
+    /// The norm that is claimed to bound a gradient.
+    norm: f64,
+    /// Length that the other record adds along `direction`, in norms.
+    other: f64,
+}
+
+impl Steps {
+    pub(super) fn new(options: &AuditOptions) -> Result<Self, ExperimentError> {
+        let source = Source::Digits { train: 10, test: 10, seed: options.seed };
+        let all = source.load(Split::Train, 80).map_err(ExperimentError::internal)?;
+        let model =
+            Model::new(&proto::spec::ModelSpec::Linear {}, all.info()).map_err(ExperimentError::internal)?;
+        let weights = model.initial(0);
+        let mut gradient = vec![0.0; model.parameters()];
+        let batch = |record: usize| all.batch(&[record], None);
+        let whole = model
+            .clipped_gradient(&weights, &batch(0), 1e9, &mut gradient)
+            .map_err(ExperimentError::internal)?;
+        // The canary must be longer than the bound.
+        let norm = whole.norms[0] / f64::from(CANARY);
+        let direction: Vec<f32> = gradient.iter().map(|x| (f64::from(*x) / whole.norms[0]) as f32).collect();
+        model
+            .clipped_gradient(&weights, &batch(1), norm, &mut gradient)
+            .map_err(ExperimentError::internal)?;
+        let other = along(&direction, &gradient) / norm;
+        let rate = options.sampling_rate.get();
+        let sampling =
+            if rate < 1.0 { format!("kind='poisson',rate={rate:e}") } else { "kind='everyone'".into() };
+        let rest = format!(
+            "model={{kind='linear'}}\ndata={{name='digits'}}\nlocal={{steps=1}}\n[privacy]\nunit='record'\n\
+             adjacency='zero_out'\nmechanism='dp_sgd'\nsampling={{{sampling}}}"
+        );
+        let (longer, noise) = options.actual()?;
+        let claimed = spec(options, &rest, norm, options.noise_multiplier.get())?;
+        let actual = spec(options, &rest, norm * longer, noise.get())?;
+        let claimed = plan(&claimed, weights.len())?;
+        let actual = plan(&actual, weights.len())?;
+        let data = [all.subset(&[0, 1]), all.subset(&[1])];
+        Ok(Self { options: options.clone(), claimed, actual, model, weights, data, direction, norm, other })
+    }
+
+    /// ln of the density of what is seen if the canary is there, over that if not: who is drawn is not known.
+    fn evidence(&self, x: f64) -> f64 {
+        let q = self.options.sampling_rate.get();
+        let z = self.options.noise_multiplier.get();
+        let at = |mean: f64| -0.5 * ((x - mean) / z).powi(2);
+        let mixture = |shift: f64| {
+            let one = at(shift + self.other);
+            let two = at(shift);
+            let most = one.max(two);
+            most + (q * (one - most).exp() + (1.0 - q) * (two - most).exp()).ln()
+        };
+        let there = mixture(1.0);
+        let away = mixture(0.0);
+        let most = there.max(away);
+        most + (q * (there - most).exp() + (1.0 - q) * (away - most).exp()).ln() - away
+    }
+}
+
+fn along(direction: &[f32], gradient: &[f32]) -> f64 {
+    direction.iter().zip(gradient).map(|(d, g)| f64::from(*d) * f64::from(*g)).sum()
+}
+
+impl Target for Steps {
+    fn ledger(&self) -> Result<Ledger, ExperimentError> {
+        paid(&self.options, Unit::Record, Adjacency::ZeroOut, self.claimed.cost())
+    }
+
+    fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {
+        let data = &self.data[usize::from(!canary)];
+        let private = LocalNoise::new(Arc::clone(&self.actual), self.options.key(number));
+        let mut steps = NoisySteps::new(&private, &self.model, data).map_err(ExperimentError::internal)?;
+        let expected = self.options.sampling_rate.get() * data.len() as f64;
+        let mut gradient = vec![0.0; self.weights.len()];
+        let mut score = 0.0;
+        for _ in 0..self.options.rounds {
+            steps.gradient(&self.weights, &mut gradient).map_err(ExperimentError::internal)?;
+            score += self.evidence(along(&self.direction, &gradient) * expected / self.norm);
+        }
+        Ok(score)
+    }
+}
+
+/// Clients whose shares are added up.
+const CLIENTS: usize = 4;
+
+/// Shares of noise of four clients, one of which has the canary or nothing.
+pub(super) struct Shared {
+    options: AuditOptions,
+    claimed: PrivateAggregator,
+    actual: PrivateAggregator,
+    spec: RunSpec,
+    shares: Shares,
+    noise: Noise,
+}
+
+impl Shared {
+    pub(super) fn new(options: &AuditOptions, mechanism: &str) -> Result<Self, ExperimentError> {
+        let rest = format!(
+            "model={{kind='flat',parameters={LENGTH}}}\ndata={{name='audit'}}\n\
+             cohort={{population={CLIENTS},min_updates={CLIENTS}}}\n[privacy]\nunit='client'\n\
+             adjacency='zero_out'\nmechanism='{mechanism}'\nleast_shares={CLIENTS}\nsampling={{kind='everyone'}}"
+        );
+        let (norm, noise) = options.actual()?;
+        let aggregator = |spec: &RunSpec| {
+            let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
+            let aggregator =
+                PrivateAggregator::of(spec, algorithm.as_ref(), LENGTH).map_err(ExperimentError::usage)?;
+            aggregator.ok_or_else(|| ExperimentError::internal("the run promises nothing"))
+        };
+        let claimed = aggregator(&spec(options, &rest, 1.0, options.noise_multiplier.get())?)?;
+        let spec = spec(options, &rest, norm, noise.get())?;
+        let actual = aggregator(&spec)?;
+        let shares =
+            actual.plan().shares.ok_or_else(|| ExperimentError::internal("the run has no shares"))?;
+        let noise = shares.noise().map_err(ExperimentError::usage)?;
+        Ok(Self { options: options.clone(), claimed, actual, spec, shares, noise })
+    }
+}
+
+impl Target for Shared {
+    fn ledger(&self) -> Result<Ledger, ExperimentError> {
+        let cost = self.claimed.cost(1).ok_or_else(|| ExperimentError::internal("a round costs nothing"))?;
+        paid(&self.options, Unit::Client, Adjacency::ZeroOut, cost)
+    }
+
+    fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError> {
+        let state = self.actual.start().map_err(ExperimentError::internal)?;
+        let key = self.options.key(number);
+        let mut score = 0.0;
+        for round in 0..u64::from(self.options.rounds) {
+            let rotation = self.spec.rotation(round);
+            let mut sum = self.actual.sum(&state).map_err(ExperimentError::internal)?;
+            for client in 0..CLIENTS {
+                let values = match client {
+                    0 if canary => [CANARY, 0.0, 0.0, 0.0],
+                    0 => [0.0; LENGTH],
+                    _ => [0.0, 0.5, 0.2, -0.1],
+                };
+                let release = key.release(round * CLIENTS as u64 + client as u64);
+                let sent = self.shares.message(&values, rotation, &self.noise, &release);
+                let added = sum.add(&sent.map_err(ExperimentError::internal)?);
+                added.map_err(|refusal| ExperimentError::internal(refusal.detail))?;
+            }
+            let means = self.actual.release_shares(&sum, 0.1, rotation).map_err(ExperimentError::internal)?;
+            score += f64::from(means["delta"][0]);
+        }
+        Ok(score)
+    }
+}

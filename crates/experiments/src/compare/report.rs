@@ -1,0 +1,479 @@
+//! A comparison as people and programs want it: which columns there are, and what each row has in them.
+
+use super::{
+    against::{Difference, differences, fewest, least},
+    group::{Comparison, Over, Row, reached},
+    measure::{Measure, measures},
+    sheet::{Cell, Sheet},
+    theory::{Budget, Theory},
+};
+use crate::ExperimentError;
+use page::table;
+use serde_json::{Map, Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+/// Question that a comparison answers.
+#[derive(Debug, Clone)]
+pub struct Question {
+    /// Accuracy to be reached.
+    pub target: Option<f64>,
+    /// Evaluated rounds whose mean is the final value.
+    pub last: usize,
+    /// Whether the worst clients have a column.
+    pub worst: bool,
+    /// Columns by name; none: all that were measured.
+    pub metrics: Vec<String>,
+    /// Row that the others are held against: its label, its settings, or a folder of its runs.
+    pub against: Option<String>,
+}
+
+impl Default for Question {
+    fn default() -> Self {
+        Self { target: None, last: 1, worst: false, metrics: Vec::new(), against: None }
+    }
+}
+
+/// Values of a row by measure and seed.
+type Measured = BTreeMap<Measure, BTreeMap<u64, f64>>;
+
+/// Answer to a [`Question`].
+#[derive(Debug)]
+pub struct Report<'a> {
+    rows: &'a [Row],
+    question: &'a Question,
+    measured: Vec<Measured>,
+    columns: Vec<Measure>,
+    against: Option<Against>,
+}
+
+/// Differences to one of the rows, by the first column.
+#[derive(Debug)]
+struct Against {
+    base: usize,
+    differences: Vec<Option<Difference>>,
+}
+
+impl Comparison {
+    /// Answers a question.
+    ///
+    /// # Errors
+    /// If it names a metric or a row that there is not.
+    pub fn report<'a>(&'a self, question: &'a Question) -> Result<Report<'a>, ExperimentError> {
+        let rows = &self.rows;
+        let measured: Vec<Measured> = rows.iter().map(|row| measured(row, question.last)).collect();
+        let columns = columns(&measured, question)?;
+        let against = question.against.as_ref().map(|name| {
+            let base = find(rows, name)?;
+            let values: Vec<BTreeMap<u64, f64>> =
+                measured.iter().map(|row| row.get(&columns[0]).cloned().unwrap_or_default()).collect();
+            Ok::<_, ExperimentError>(Against { base, differences: differences(&values, base) })
+        });
+        Ok(Report { rows, question, measured, columns, against: against.transpose()? })
+    }
+}
+
+fn measured(row: &Row, last: usize) -> Measured {
+    let known: BTreeSet<Measure> = row.runs.iter().flat_map(|run| measures(run, last).into_keys()).collect();
+    let values = |measure: &Measure| row.by_seed(|run| measures(run, last).get(measure).copied());
+    known.into_iter().map(|measure| (measure.clone(), values(&measure))).collect()
+}
+
+fn columns(measured: &[Measured], question: &Question) -> Result<Vec<Measure>, ExperimentError> {
+    let all: BTreeSet<&Measure> = measured.iter().flat_map(BTreeMap::keys).collect();
+    if !question.metrics.is_empty() {
+        let find = |name: &String| {
+            let found = all.iter().find(|measure| measure.key() == *name);
+            found.map(|measure| (*measure).clone()).ok_or_else(|| {
+                let known: Vec<String> = all.iter().map(|measure| measure.key()).collect();
+                let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
+                ExperimentError::usage(format!(
+                    "--metric {name}: not measured in these runs, which have {known}"
+                ))
+            })
+        };
+        return question.metrics.iter().map(find).collect();
+    }
+    let shown = all.into_iter().filter(|measure| question.worst || !measure.is_of_worst());
+    let mut columns: Vec<Measure> = shown.cloned().collect();
+    if columns.is_empty() {
+        // Runs that were never evaluated have the usual columns, empty.
+        columns = vec![Measure::Accuracy, Measure::Best];
+    }
+    if question.worst && !columns.iter().any(Measure::is_of_worst) {
+        columns.push(Measure::Worst);
+    }
+    Ok(columns)
+}
+
+/// Tells whether a word is one of a row's label, or one of its settings as `--set` spells it.
+fn describes(word: &str, row: &Row) -> bool {
+    let setting = word.split_once('=').and_then(|(path, value)| Some((row.settings.get(path)?, value)));
+    let is_set = setting.is_some_and(|(set, value)| match (set.parse::<f64>(), value.parse::<f64>()) {
+        (Ok(set), Ok(value)) => set == value,
+        _ => set == value,
+    });
+    is_set || row.label.split(' ').any(|part| part == word)
+}
+
+/// The row that somebody means.
+fn find(rows: &[Row], name: &str) -> Result<usize, ExperimentError> {
+    if let Some(at) = rows.iter().position(|row| row.label == name) {
+        return Ok(at);
+    }
+    // Labels have spaces between their words, and the names of points commas.
+    let words = |row: &Row| [' ', ','].iter().any(|gap| name.split(*gap).all(|word| describes(word, row)));
+    let holds = |row: &Row| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
+    let found: Vec<usize> = (0..rows.len()).filter(|at| holds(&rows[*at]) || words(&rows[*at])).collect();
+    let labels = |found: &[usize]| {
+        found.iter().map(|at| format!("`{}`", rows[*at].label)).collect::<Vec<_>>().join(", ")
+    };
+    match found[..] {
+        [only] => Ok(only),
+        [] => {
+            let all: Vec<usize> = (0..rows.len()).collect();
+            Err(ExperimentError::usage(format!(
+                "--against {name}: no such row, expected one of {}",
+                labels(&all)
+            )))
+        }
+        _ => {
+            Err(ExperimentError::usage(format!("--against {name}: expected one row, not {}", labels(&found))))
+        }
+    }
+}
+
+impl Report<'_> {
+    /// The table of all rows.
+    pub fn sheet(&self) -> Sheet {
+        let mut heading = vec!["settings".to_owned(), "seeds".to_owned()];
+        heading.extend(self.columns.iter().map(Measure::heading));
+        if self.question.target.is_some() {
+            heading.extend(["rounds to target", "MB to target", "s to target"].map(str::to_owned));
+        }
+        if self.against.is_some() {
+            heading.extend([format!("difference in {}", self.columns[0].heading()), "p".to_owned()]);
+        }
+        Sheet { heading, rows: (0..self.rows.len()).map(|at| self.cells(at)).collect() }
+    }
+
+    fn cells(&self, at: usize) -> Vec<Cell> {
+        let row = &self.rows[at];
+        let mut cells = vec![Cell::text(&row.label), Cell::number(row.seeds().len().to_string())];
+        for column in &self.columns {
+            let cell = self.over(at, column).map(|over| Cell::number(over.text(|value| column.show(value))));
+            let is_best = self.best(column) == Some(at);
+            cells.push(cell.map_or_else(Cell::none, |cell| Cell { is_best, ..cell }));
+        }
+        if let Some(target) = self.question.target {
+            cells.extend(to_target(row, target));
+        }
+        if let Some(Against { differences, .. }) = &self.against {
+            let found = differences[at].as_ref();
+            let change = |over: Over| {
+                let column = &self.columns[0];
+                let sd = over.sd.map_or_else(String::new, |sd| format!(" ± {}", column.show(sd)));
+                Cell::number(column.show_change(over.mean) + &sd)
+            };
+            let chance = |p: f64| if p < 0.001 { "< 0.001".to_owned() } else { format!("{p:.3}") };
+            cells.push(found.and_then(Difference::over).map_or_else(Cell::none, change));
+            let p = found.and_then(|found| found.p);
+            cells.push(p.map_or_else(Cell::none, |p| Cell::number(chance(p))));
+        }
+        cells
+    }
+
+    fn over(&self, at: usize, measure: &Measure) -> Option<Over> {
+        let values = self.measured[at].get(measure)?;
+        Over::of(&values.values().copied().collect::<Vec<_>>())
+    }
+
+    /// The row with the best mean, where there is something to choose from.
+    fn best(&self, measure: &Measure) -> Option<usize> {
+        let means = (0..self.rows.len()).filter_map(|at| Some((at, self.over(at, measure)?.mean)));
+        let means: Vec<(usize, f64)> = means.collect();
+        let better = |best: (usize, f64), other: (usize, f64)| {
+            if measure.goal().gain(other.1, best.1) > 0.0 { other } else { best }
+        };
+        means.iter().copied().reduce(better).filter(|_| means.len() > 1).map(|(at, _)| at)
+    }
+
+    /// Notes for the reader on personal models and on the significance.
+    pub fn notes(&self) -> Vec<String> {
+        self.unmatched().into_iter().chain(self.few_seeds()).collect()
+    }
+
+    /// A warning where personal models were judged on all labels alike, for which they are not made.
+    fn unmatched(&self) -> Option<String> {
+        let is_unmatched = |row: &&Row| {
+            let is = |key: &str, value: &str| row.settings.get(key).is_some_and(|own| own == value);
+            let has_personal =
+                row.runs.iter().flat_map(|run| &run.lines).any(|line| line.personal_accuracy.is_some());
+            has_personal && !is("evaluation.matched", "true") && !is("data.partition.kind", "natural")
+        };
+        let row = self.rows.iter().find(is_unmatched)?;
+        Some(format!(
+            "personal models of `{}` were judged on all labels alike; `evaluation.matched = true` takes the mix \
+             of each client",
+            row.label
+        ))
+    }
+
+    fn few_seeds(&self) -> Option<String> {
+        let Against { base, differences } = self.against.as_ref()?;
+        let pairs = differences.iter().flatten().map(|found| found.pairs.len()).min();
+        let comparisons = differences.iter().flatten().count();
+        let due = fewest(comparisons);
+        let note = |pairs: usize| {
+            format!(
+                "with {pairs} common seeds p is at least {:.3}: {due} seeds are the fewest that can tell a difference from \
+                 `{}` at 0.05",
+                least(pairs, comparisons),
+                self.rows[*base].label
+            )
+        };
+        pairs.filter(|pairs| *pairs < due).map(note)
+    }
+
+    /// A line for each seed of each row, for programs: the settings that differ, and all that was measured.
+    pub fn csv(&self) -> Vec<Vec<String>> {
+        let differs = |key: &&String| {
+            let first = self.rows[0].settings.get(*key);
+            self.rows.iter().any(|row| row.settings.get(*key) != first)
+        };
+        let keys: BTreeSet<&String> = self.rows.iter().flat_map(|row| row.settings.keys()).collect();
+        let keys: Vec<&String> = keys.into_iter().filter(differs).collect();
+        let measures: BTreeSet<&Measure> = self.measured.iter().flat_map(BTreeMap::keys).collect();
+        let mut heading: Vec<String> = vec!["label".into()];
+        heading.extend(keys.iter().map(|key| (*key).clone()));
+        heading.push("seed".into());
+        heading.extend(measures.iter().map(|measure| measure.key()));
+        if self.question.target.is_some() {
+            heading.extend(["rounds_to_target", "bytes_to_target", "seconds_to_target"].map(str::to_owned));
+        }
+        if self.against.is_some() {
+            heading.extend(["difference", "p"].map(str::to_owned));
+        }
+        let mut lines = vec![heading];
+        for (at, row) in self.rows.iter().enumerate() {
+            for seed in row.seeds() {
+                let number = |value: Option<f64>| value.map_or_else(String::new, |value| value.to_string());
+                let mut line = vec![row.label.clone()];
+                line.extend(keys.iter().map(|key| row.settings.get(*key).cloned().unwrap_or_default()));
+                line.push(seed.to_string());
+                let value = |measure: &&Measure| self.measured[at].get(*measure)?.get(&seed).copied();
+                line.extend(measures.iter().map(|measure| number(value(measure))));
+                if let Some(target) = self.question.target {
+                    let to = |part: usize| row.by_seed(|run| Some(reached(&run.lines, target)?[part]));
+                    line.extend((0..3).map(|part| number(to(part).get(&seed).copied())));
+                }
+                if let Some(Against { differences, .. }) = &self.against {
+                    let found = differences[at].as_ref();
+                    line.push(number(found.and_then(|found| found.pairs.get(&seed).copied())));
+                    line.push(number(found.and_then(|found| found.p)));
+                }
+                lines.push(line);
+            }
+        }
+        lines
+    }
+
+    /// JSON for programs.
+    pub fn json(&self) -> Value {
+        let budget = Budget::of(self.rows);
+        (0..self.rows.len()).map(|at| self.object(at, budget)).collect()
+    }
+
+    fn object(&self, at: usize, budget: Budget) -> Value {
+        let row = &self.rows[at];
+        let target = self.question.target;
+        let json = |over: Option<Over>| over.map(Over::json);
+        let of = |measure: Measure| json(self.over(at, &measure));
+        let to = |part: usize| {
+            json(target.and_then(|target| row.over(|lines| Some(reached(lines, target)?[part]))))
+        };
+        let seeds = row.seeds();
+        let values =
+            |of: &BTreeMap<u64, f64>| -> Value { seeds.iter().map(|seed| json!(of.get(seed))).collect() };
+        let mut metrics = Map::new();
+        let mut by_seed = Map::new();
+        for (measure, found) in &self.measured[at] {
+            metrics.insert(measure.key(), json!(json(self.over(at, measure))));
+            by_seed.insert(measure.key(), values(found));
+        }
+        let against = self.against.as_ref().and_then(|Against { base, differences }| {
+            let found = differences[at].as_ref()?;
+            Some(json!({
+                "label": self.rows[*base].label, "metric": self.columns[0].key(),
+                "difference": json(found.over()), "p": found.p,
+            }))
+        });
+        json!({
+            "label": row.label, "seeds": seeds,
+            "final_accuracy": of(Measure::Accuracy), "best_accuracy": of(Measure::Best),
+            "federated_accuracy": of(Measure::Shared), "personal_accuracy": of(Measure::Personal),
+            "rounds_to_target": to(0), "bytes_to_target": to(1), "seconds_to_target": to(2),
+            "at_equal_rounds": json(row.over(|lines| budget.by_rounds(lines))),
+            "at_equal_bytes": json(row.over(|lines| budget.by_bytes(lines))),
+            "metrics": metrics, "values": by_seed, "against": against,
+            "theory": row.theory().map(Theory::json),
+            "folders": row.runs.iter().map(|run| &run.folder).collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// Rounds, MB and seconds to the target, and how many seeds reached it if not all did.
+fn to_target(row: &Row, target: f64) -> [Cell; 3] {
+    let all = row.seeds().len();
+    [(0, 1.0), (1, 1e-6), (2, 1.0)].map(|(part, unit)| {
+        let over = row.over(|lines| Some(reached(lines, target)?[part]));
+        let text = table::or_dash(over, |over| over.text(|value| format!("{:.1}", value * unit)));
+        let some = over.map_or(0, |over| over.n);
+        if some < all { Cell::text(&format!("{text} ({some} of {all})")) } else { Cell::number(text) }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        by_class::by_class,
+        compare::{AccuracyCurve, group::tests::run, read::Run, svg},
+    };
+    use simulation::evaluation::Confusion;
+
+    fn ask(against: &str) -> Question {
+        Question { against: Some(against.to_owned()), ..Question::default() }
+    }
+
+    fn near(value: &Value, want: f64) {
+        assert!((value.as_f64().unwrap() - want).abs() < 1e-12, "{value} instead of {want}");
+    }
+
+    #[test]
+    fn seeds_are_one_row_and_numbers_are_over_them() {
+        let compared = Comparison::of(vec![
+            run("a", 0.1, 1.0, 0, &[0.2, 0.6, 0.5]),
+            run("a", 0.1, 1.0, 1, &[0.4, 0.5, 0.7]),
+            run("b", 0.2, 1.0, 0, &[0.1, 0.2, 0.3]),
+        ]);
+        let question = Question { target: Some(0.6), ..Question::default() };
+        let report = compared.report(&question).unwrap();
+        let json = report.json();
+        assert_eq!((&json[0]["label"], &json[1]["label"]), (&json!("a"), &json!("b")));
+        assert_eq!(json[0]["seeds"], json!([0, 1]));
+        assert_eq!(json[0]["values"]["final_accuracy"], json!([0.5, 0.7]));
+        near(&json[0]["final_accuracy"]["mean"], 0.6);
+        near(&json[0]["final_accuracy"]["sd"], 0.02_f64.sqrt());
+        near(&json[0]["best_accuracy"]["mean"], 0.65);
+        near(&json[0]["rounds_to_target"]["mean"], 2.5);
+        near(&json[0]["seconds_to_target"]["mean"], 2.5 * 12.34);
+        assert_eq!(json[1]["rounds_to_target"], Value::Null);
+        assert_eq!(json[1]["final_accuracy"]["sd"], Value::Null);
+        let text = report.sheet().plain();
+        assert!(text.contains("60.00 ± 14.14") && text.contains("– (0 of 1)"), "{text}");
+        let longer = Question { last: 2, ..Question::default() };
+        near(&compared.report(&longer).unwrap().json()[0]["final_accuracy"]["mean"], 0.575);
+    }
+
+    /// A run that predicts a number and ends with this error.
+    fn of_number(kind: &str, seed: u64, error: f64) -> Run {
+        let mut run = run(kind, 0.1, 1.0, seed, &[0.0]);
+        run.lines[0].eval_accuracy = None;
+        run.lines[0].named = [("mae".to_owned(), error), ("r2".to_owned(), 0.5)].into();
+        run.lines[0].named_worst = [("mae".to_owned(), 2.0 * error)].into();
+        run
+    }
+
+    #[test]
+    fn runs_of_numbers_are_compared_by_their_error() {
+        let runs = (0..6).flat_map(|seed| {
+            let error = 2.0 + seed as f64;
+            [of_number("a", seed, error), of_number("b", seed, error - 0.5)]
+        });
+        let compared = Comparison::of(runs.collect());
+        let question = ask("a");
+        let report = compared.report(&question).unwrap();
+        let text = report.sheet().plain();
+        assert_eq!(report.sheet().heading[2..], ["MAE", "R²", "difference in MAE", "p"], "no accuracies");
+        assert!(text.contains("-0.5000 ± 0.0000") && text.contains("0.031"), "{text}");
+        assert!(
+            report.sheet().markdown().contains("| b | 6 | **4.0000 ± 1.8708**"),
+            "less is better: {text}"
+        );
+        let worst = Question { worst: true, ..Question::default() };
+        let heading = compared.report(&worst).unwrap().sheet().heading;
+        assert_eq!(heading[4..], ["MAE, worst tenth of clients"]);
+        assert_eq!((report.notes(), &report.json()[0]["against"]), (Vec::new(), &Value::Null));
+        assert_eq!(report.json()[1]["against"]["metric"], "mae");
+        assert!(svg(&compared, AccuracyCurve::HeldOut, None).unwrap().contains("mae"));
+    }
+
+    #[test]
+    fn classes_go_by_name() {
+        let mut run = run("a", 0.1, 1.0, 0, &[0.5]);
+        let confusion = Confusion { classes: 2, counts: vec![88, 4, 2, 6] };
+        run.classes = by_class(&confusion, &["healthy".into(), "sick".into()], &[Some(0.9), Some(0.9)]);
+        run.lines[0].worst_accuracy = Some(0.25);
+        let compared = Comparison::of(vec![run]);
+        let question = Question { worst: true, ..Question::default() };
+        let sheet = compared.report(&question).unwrap().sheet();
+        let cells: Vec<&str> = sheet.rows[0].iter().map(|cell| cell.text.as_str()).collect();
+        assert_eq!(
+            sheet.heading[4..],
+            ["worst tenth of clients, %", "F1, %", "AUC", "sensitivity healthy, %", "sensitivity sick, %"]
+        );
+        assert_eq!(cells, ["a", "1", "50.00", "50.00", "25.00", "81.68", "0.9000", "95.65", "75.00"]);
+        let chosen = Question { metrics: vec!["sensitivity_sick".into()], ..Question::default() };
+        assert_eq!(compared.report(&chosen).unwrap().sheet().heading[2..], ["sensitivity sick, %"]);
+        let unknown = Question { metrics: vec!["mae".into()], ..Question::default() };
+        let refused = compared.report(&unknown).err().unwrap().message;
+        assert!(refused.contains("--metric mae") && refused.contains("final_accuracy"), "{refused}");
+    }
+
+    #[test]
+    fn a_row_is_found_by_label_or_folder() {
+        let compared = Comparison::of(vec![
+            run("a", 0.1, 1.0, 0, &[0.5]),
+            run("a", 0.1, 0.5, 0, &[0.5]),
+            run("b", 0.1, 0.5, 0, &[0.5]),
+        ]);
+        let found = |name: &str| find(&compared.rows, name).map_err(|refused| refused.message);
+        assert_eq!((found("b alpha=0.5"), found("b"), found("b0")), (Ok(2), Ok(2), Ok(2)));
+        assert!(found("a").unwrap_err().contains("expected one row, not `a alpha=1`, `a alpha=0.5`"));
+        assert!(found("c").unwrap_err().contains("expected one of `a alpha=1`"));
+        let question = ask("b");
+        let report = compared.report(&question).unwrap();
+        assert!(report.notes()[0].contains("7 seeds are the fewest"), "{:?}", report.notes());
+    }
+
+    #[test]
+    fn a_row_is_found_by_its_settings() {
+        let compared = Comparison::of(vec![run("a", 0.1, 1.0, 0, &[0.5]), run("a", 0.1, 0.5, 0, &[0.5])]);
+        let found = |name: &str| find(&compared.rows, name).ok();
+        assert_eq!(found("data.partition.alpha=0.5"), Some(1));
+        assert_eq!(found("algorithm.kind=a data.partition.alpha=1"), Some(0));
+        assert_eq!(found("data.partition.alpha=1.0 algorithm.prox=1e-1"), Some(0));
+        assert_eq!(found("alpha=0.5,algorithm.kind=a"), Some(1));
+        assert_eq!(found("data.partition.alpha=2"), None);
+    }
+
+    #[test]
+    fn csv_has_a_line_for_each_seed_and_a_column_for_each_setting_that_differs() {
+        let compared = Comparison::of(vec![
+            run("a", 0.1, 1.0, 0, &[0.5]),
+            run("a", 0.1, 1.0, 1, &[0.7]),
+            run("a", 0.1, 0.5, 0, &[0.4]),
+        ]);
+        let question = ask("alpha=1");
+        let lines = compared.report(&question).unwrap().csv();
+        let heading =
+            ["label", "data.partition.alpha", "seed", "final_accuracy", "best_accuracy", "difference", "p"];
+        assert_eq!(lines[0], heading);
+        assert_eq!(lines[2], ["alpha=1", "1", "1", "0.7", "0.7", "", ""]);
+        assert_eq!((lines[3][..4].join(" "), lines[3][6].as_str()), ("alpha=0.5 0.5 0 0.4".into(), "1"));
+        assert_eq!(lines.len(), 4);
+    }
+}

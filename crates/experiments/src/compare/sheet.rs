@@ -1,0 +1,181 @@
+//! A table in the forms that papers, notebooks and spreadsheets take.
+
+use crate::ExperimentError;
+use data::guard;
+use page::table;
+
+/// A table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sheet {
+    pub(super) heading: Vec<String>,
+    pub(super) rows: Vec<Vec<Cell>>,
+}
+
+/// A cell of a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Cell {
+    pub(super) text: String,
+    pub(super) is_number: bool,
+    /// Whether it is the best of its column.
+    pub(super) is_best: bool,
+}
+
+impl Cell {
+    pub(super) fn text(text: &str) -> Self {
+        Self { text: text.to_owned(), is_number: false, is_best: false }
+    }
+
+    /// A number, or a mean with its deviation.
+    pub(super) fn number(text: String) -> Self {
+        Self { text, is_number: true, is_best: false }
+    }
+
+    /// Nothing was measured.
+    pub(super) fn none() -> Self {
+        Self::text("–")
+    }
+
+    fn latex(&self) -> String {
+        if !self.is_number {
+            return latex(&self.text);
+        }
+        let (mean, deviation) = self.text.split_once(" ± ").unwrap_or((&self.text, ""));
+        let mean = if self.is_best { format!("\\mathbf{{{mean}}}") } else { mean.to_owned() };
+        if deviation.is_empty() { format!("${mean}$") } else { format!("${mean} \\pm {deviation}$") }
+    }
+
+    fn markdown(&self) -> String {
+        let text = if self.is_number { self.text.clone() } else { markdown(&self.text) };
+        if self.is_best { format!("**{text}**") } else { text }
+    }
+}
+
+impl Sheet {
+    /// Columns for a terminal.
+    pub fn plain(&self) -> String {
+        let heading: Vec<&str> = self.heading.iter().map(String::as_str).collect();
+        let texts = |row: &Vec<Cell>| -> Vec<String> { row.iter().map(|cell| cell.text.clone()).collect() };
+        let rows: Vec<Vec<String>> = self.rows.iter().map(texts).collect();
+        table::table(&heading, &rows)
+    }
+
+    /// A table for GitHub and notebooks.
+    pub fn markdown(&self) -> String {
+        let line = |cells: Vec<String>| format!("| {} |", cells.join(" | "));
+        let rule = (0..self.heading.len()).map(|at| if at == 0 { "---" } else { "---:" }.to_owned());
+        let head = [line(self.heading.iter().map(|text| markdown(text)).collect()), line(rule.collect())];
+        let rows = self.rows.iter().map(|row| line(row.iter().map(Cell::markdown).collect()));
+        head.into_iter().chain(rows).collect::<Vec<_>>().join("\n")
+    }
+
+    /// A `tabular` with the rules of the package `booktabs`.
+    pub fn latex(&self) -> String {
+        let line = |cells: Vec<String>| format!("{} \\\\", cells.join(" & "));
+        let columns = "r".repeat(self.heading.len().saturating_sub(1));
+        let rows: Vec<String> =
+            self.rows.iter().map(|row| line(row.iter().map(Cell::latex).collect())).collect();
+        format!(
+            "\\begin{{tabular}}{{l{columns}}}\n\\toprule\n{}\n\\midrule\n{}\n\\bottomrule\n\\end{{tabular}}",
+            line(self.heading.iter().map(|text| latex(text)).collect()),
+            rows.join("\n")
+        )
+    }
+}
+
+/// Lines of CSV, in which texts that a spreadsheet would run as a formula stay text.
+pub fn csv(lines: &[Vec<String>]) -> Result<String, ExperimentError> {
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    for line in lines {
+        writer
+            .write_record(line.iter().map(|cell| guard(cell).into_owned()))
+            .map_err(ExperimentError::internal)?;
+    }
+    let bytes = writer.into_inner().map_err(ExperimentError::internal)?;
+    Ok(String::from_utf8_lossy(&bytes).trim_end().to_owned())
+}
+
+/// Small Greek letters in the order of Unicode, which pdfLaTeX knows by these names alone.
+const GREEK: &str = "\\alpha \\beta \\gamma \\delta \\varepsilon \\zeta \\eta \\theta \\iota \\kappa \\lambda \\mu \\nu \\xi o \
+                     \\pi \\rho \\varsigma \\sigma \\tau \\upsilon \\varphi \\chi \\psi \\omega";
+
+/// Text of a LaTeX document.
+fn latex(text: &str) -> String {
+    let one = |c: char| match c {
+        '\\' => "\\textbackslash{}".to_owned(),
+        '~' => "\\textasciitilde{}".to_owned(),
+        '^' => "\\textasciicircum{}".to_owned(),
+        '{' | '}' | '$' | '&' | '#' | '_' | '%' => format!("\\{c}"),
+        '<' | '>' | '|' => format!("${c}$"),
+        // At the beginning of a row they would belong to the end of the last one.
+        '[' | '*' => format!("{{{c}}}"),
+        'α'..='ω' => format!("${}$", GREEK.split(' ').nth(c as usize - 'α' as usize).unwrap_or_default()),
+        'Δ' => "$\\Delta$".to_owned(),
+        '±' => "$\\pm$".to_owned(),
+        '²' => "$^2$".to_owned(),
+        '–' => "--".to_owned(),
+        // A line end would end the row's source line, and an empty one the paragraph.
+        c if c.is_control() => " ".to_owned(),
+        c => c.to_string(),
+    };
+    text.chars().map(one).collect()
+}
+
+/// Text of a Markdown table.
+fn markdown(text: &str) -> String {
+    let one = |c: char| match c {
+        '\\' | '|' | '*' | '_' | '`' | '<' | '[' | '~' => format!("\\{c}"),
+        c if c.is_control() => " ".to_owned(),
+        c => c.to_string(),
+    };
+    text.chars().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sheet() -> Sheet {
+        let number = |text: &str, is_best: bool| Cell { is_best, ..Cell::number(text.to_owned()) };
+        Sheet {
+            heading: vec!["settings".into(), "final accuracy, %".into(), "R²".into()],
+            rows: vec![
+                vec![Cell::text("lr_decay=0.9"), number("71.61 ± 4.09", true), number("-0.1000", false)],
+                vec![Cell::text("50% & {x}|y"), number("68.08 ± 6.19", false), Cell::none()],
+            ],
+        }
+    }
+
+    #[test]
+    fn latex_is_what_booktabs_takes() {
+        let want = r"\begin{tabular}{lrr}
+\toprule
+settings & final accuracy, \% & R$^2$ \\
+\midrule
+lr\_decay=0.9 & $\mathbf{71.61} \pm 4.09$ & $-0.1000$ \\
+50\% \& \{x\}$|$y & $68.08 \pm 6.19$ & -- \\
+\bottomrule
+\end{tabular}";
+        assert_eq!(sheet().latex(), want);
+    }
+
+    #[test]
+    fn markdown_keeps_its_columns() {
+        let want = r"| settings | final accuracy, % | R² |
+| --- | ---: | ---: |
+| lr\_decay=0.9 | **71.61 ± 4.09** | -0.1000 |
+| 50% & {x}\|y | 68.08 ± 6.19 | – |";
+        assert_eq!(sheet().markdown(), want);
+    }
+
+    #[test]
+    fn a_formula_stays_text_in_csv() {
+        let line = |cells: [&str; 3]| cells.map(str::to_owned).to_vec();
+        let text = csv(&[line(["label", "seed", "mae"]), line(["=cmd|' /C calc'!A0", "3", "-0.5"])]).unwrap();
+        assert_eq!(text, "label,seed,mae\n'=cmd|' /C calc'!A0,3,-0.5");
+    }
+
+    #[test]
+    fn greek_letters_and_brackets_are_what_pdflatex_takes() {
+        assert_eq!(latex("[α=1, πω]"), "{[}$\\alpha$=1, $\\pi$$\\omega$]");
+    }
+}

@@ -1,0 +1,20 @@
+//! Research tools built on the simulator: parameter sweeps, comparisons of runs, privacy audits, differentially private
+//! statistics, and checks of custom algorithms.
+//!
+//! The crate neither parses arguments nor prints. Functions take option structs and return reports. Progress and warnings
+//! reach the caller through callbacks.
+
+pub mod audit;
+pub mod by_class;
+pub mod compare;
+mod error;
+pub mod release;
+pub mod rule;
+mod storage;
+pub mod sweep;
+mod trial_files;
+
+pub use error::{ExperimentError, FailureKind};
+
+/// Callback that shows a warning or a status message to the user.
+pub type Notify = fn(String);

@@ -1,0 +1,495 @@
+//! Claims on the points of a sweep, so that any number of processes, also on several machines, can share one folder.
+//!
+//! A claim is the newest file `taken-N` in a point's folder, held locked. Files are made exclusively, and the newest
+//! stays as long as a simulation is unfinished there, so that two processes never hold one point. A lock ends with its
+//! process. Where there are no locks, or those of another machine do not reach here, a process shows that it lives by
+//! writing its file anew every half minute. No machine's clock decides whether it is dead: times are compared with the
+//! file system's own, and whoever seems silent by them is watched before its point is taken, since some file systems take
+//! the times of their clients.
+
+use crate::Notify;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::{Deserialize, Serialize};
+use simulation::training::Stop;
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions, TryLockError},
+    io::{ErrorKind, Read, Write},
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        mpsc::{self, RecvTimeoutError, Sender},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, Instant, SystemTime},
+};
+
+const PREFIX: &str = "taken-";
+/// Beginning of the name of a claim in the making.
+const DRAFT: &str = "taken-draft-";
+/// Time between two signs of life.
+const BEAT: Duration = Duration::from_secs(30);
+/// Silence after which a process on another machine is watched.
+const SILENCE: Duration = Duration::from_mins(5);
+/// Time without a sign of life after which a process that is watched counts as dead.
+const WATCH: Duration = Duration::from_secs(75);
+/// Looks at a process in that time.
+const WATCH_LOOKS: u32 = 50;
+/// Attempts to lock a file that somebody may just be looking at, and the pause between them.
+const LOOKS: usize = 3;
+const GLANCE: Duration = Duration::from_millis(10);
+
+/// A process that runs a point, or did.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holder {
+    /// Name of its machine.
+    #[serde(default)]
+    machine: String,
+    /// Mark that changes when that machine starts anew: processes with the same value see each other's locks.
+    #[serde(default)]
+    boot: String,
+    #[serde(default)]
+    process: u32,
+    /// Why it gave the point back unfinished; empty if it was interrupted, absent while it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    left: Option<String>,
+}
+
+impl Holder {
+    fn this() -> Self {
+        let read = |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+        Self {
+            machine: read("hostname").trim().to_owned(),
+            boot: read("random/boot_id").trim().to_owned(),
+            process: std::process::id(),
+            left: None,
+        }
+    }
+}
+
+impl std::fmt::Display for Holder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.machine.as_str() {
+            "" => write!(f, "another process"),
+            machine => write!(f, "process {} on {machine}", self.process),
+        }
+    }
+}
+
+/// State of a point's folder.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ClaimState {
+    /// Nobody runs it.
+    Free,
+    /// A process failed in it: why, and when by the clock of the file system.
+    Failed { why: String, when: SystemTime },
+    /// A process runs it.
+    Taken(Holder),
+    /// A process on another machine ran it, and seems to be dead.
+    Silent(Holder),
+}
+
+/// A process that takes points.
+#[derive(Debug)]
+pub(super) struct Claimant {
+    /// Said if another process takes a point over, because this one was silent for too long.
+    stop: Stop,
+    /// When this process began, by the clock of the file system: points that failed later are not tried again.
+    began: Option<SystemTime>,
+    watch: Duration,
+    notify: Notify,
+    /// Files of silent processes, and what was seen of them first.
+    watched: Mutex<BTreeMap<PathBuf, Heartbeat>>,
+}
+
+/// The time of a file, and when it was looked at.
+#[derive(Debug, Clone, Copy)]
+struct Heartbeat {
+    touched: Option<SystemTime>,
+    at: Instant,
+}
+
+impl Heartbeat {
+    fn of(path: &Path) -> Self {
+        // Opening a file makes network file systems ask for its facts anew.
+        let touched = File::open(path).and_then(|file| file.metadata()?.modified()).ok();
+        Self { touched, at: Instant::now() }
+    }
+}
+
+/// A point that this process runs.
+#[derive(Debug)]
+pub(super) struct Claim {
+    path: PathBuf,
+    file: File,
+    holder: Holder,
+    /// Ends the signs of life when it is dropped.
+    beat: Option<(Sender<()>, JoinHandle<()>)>,
+}
+
+/// Whether a file in a point's folder belongs to this module.
+pub(super) fn is_claim(name: &std::ffi::OsStr) -> bool {
+    name.to_str().is_some_and(|name| name.starts_with(PREFIX))
+}
+
+/// Time by the clock that a folder's files have theirs from.
+fn time_in(folder: &Path) -> std::io::Result<SystemTime> {
+    let mut file = tempfile::Builder::new().prefix(&format!("{PREFIX}clock-")).tempfile_in(folder)?;
+    file.write_all(b"?")?;
+    file.as_file().sync_all()?;
+    file.as_file().metadata()?.modified()
+}
+
+fn number(name: &std::ffi::OsStr) -> Option<u64> {
+    name.to_str()?.strip_prefix(PREFIX)?.parse().ok()
+}
+
+fn newest(folder: &Path) -> std::io::Result<Option<u64>> {
+    let names = fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()?;
+    Ok(names.iter().filter_map(|entry| number(&entry.file_name())).max())
+}
+
+fn path_of(folder: &Path, number: u64) -> PathBuf {
+    folder.join(format!("{PREFIX}{number}"))
+}
+
+/// Looks who runs a point, and changes nothing.
+pub(super) fn state_of(folder: &Path) -> ClaimState {
+    let Ok(Some(number)) = newest(folder) else { return ClaimState::Free };
+    look(folder, &path_of(folder, number))
+}
+
+fn look(folder: &Path, path: &Path) -> ClaimState {
+    // A file that is gone belonged to a point that is finished.
+    let Ok(mut file) = OpenOptions::new().read(true).write(true).open(path) else { return ClaimState::Free };
+    let mut locked = file.try_lock();
+    for _ in 1..LOOKS {
+        if matches!(locked, Err(TryLockError::WouldBlock)) {
+            thread::sleep(GLANCE);
+            locked = file.try_lock();
+        }
+    }
+    let mut text = String::new();
+    let _ = file.read_to_string(&mut text);
+    let holder: Option<Holder> = serde_json::from_str(&text).ok();
+    if matches!(locked, Err(TryLockError::WouldBlock)) {
+        return ClaimState::Taken(holder.unwrap_or_default());
+    }
+    let touched = file.metadata().and_then(|facts| facts.modified());
+    match holder.as_ref().and_then(|holder| holder.left.as_deref()) {
+        Some("") => return ClaimState::Free,
+        Some(why) => {
+            let when = touched.unwrap_or(SystemTime::UNIX_EPOCH);
+            return ClaimState::Failed { why: why.to_owned(), when };
+        }
+        None => {}
+    }
+    let boot = Holder::this().boot;
+    let is_neighbour = holder.as_ref().is_some_and(|holder| !boot.is_empty() && holder.boot == boot);
+    if locked.is_ok() && is_neighbour {
+        return ClaimState::Free;
+    }
+    let holder = holder.unwrap_or_default();
+    // Others may look, too.
+    drop(file);
+    let age = touched.and_then(|touched| Ok(time_in(folder)?.duration_since(touched).unwrap_or_default()));
+    if age.is_ok_and(|age| age > SILENCE) { ClaimState::Silent(holder) } else { ClaimState::Taken(holder) }
+}
+
+impl Claimant {
+    /// Makes a claimant of this process; `shared`: the folder in which others may work on points of the same sweep.
+    pub(super) fn new(shared: Option<&Path>, stop: Stop, notify: Notify) -> Self {
+        // In a folder that cannot be written nothing will be taken.
+        let began = shared.and_then(|folder| fs::create_dir_all(folder).and_then(|()| time_in(folder)).ok());
+        Self { stop, began, watch: WATCH, notify, watched: Mutex::default() }
+    }
+
+    /// Takes a point, or says who has it. One whose process is silent is refused at first, so that others can be run
+    /// while it is watched; the second call waits until that is over.
+    ///
+    /// # Errors
+    /// If the folder cannot be written.
+    pub(super) fn take(&self, folder: &Path) -> std::io::Result<Result<Claim, ClaimState>> {
+        fs::create_dir_all(folder)?;
+        loop {
+            let last = newest(folder)?;
+            if let Some(state) = last.and_then(|last| self.against(folder, &path_of(folder, last))) {
+                return Ok(Err(state));
+            }
+            let mine = last.map_or(0, |last| last + 1);
+            let path = path_of(folder, mine);
+            let holder = Holder::this();
+            let file = match create_claim(folder, &path, &holder) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
+                made => made?,
+            };
+            let mut claim = Claim { path, file, holder, beat: None };
+            if newest(folder)? != Some(mine) {
+                // Somebody had taken it before this process looked.
+                claim.remove();
+                continue;
+            }
+            for older in 0..mine {
+                let _ = fs::remove_file(path_of(folder, older));
+            }
+            remove_drafts(folder);
+            claim.beat = claim.live(folder.to_owned(), mine, self.stop.clone(), self.notify);
+            return Ok(Ok(claim));
+        }
+    }
+
+    /// Reason not to take a point whose newest file this is.
+    fn against(&self, folder: &Path, path: &Path) -> Option<ClaimState> {
+        match look(folder, path) {
+            ClaimState::Free => None,
+            ClaimState::Failed { when, .. } if self.began.is_none_or(|began| when <= began) => None,
+            ClaimState::Silent(holder) => {
+                let known = self.watched().get(path).copied();
+                let Some(first) = known else {
+                    self.watched().insert(path.to_owned(), Heartbeat::of(path));
+                    return Some(ClaimState::Silent(holder));
+                };
+                (self.notify)(format!(
+                    "{}: {holder} seems to be dead; waiting for a sign of life",
+                    folder.display()
+                ));
+                if self.stays_silent(path, first) {
+                    return None;
+                }
+                if self.stop.is_due() {
+                    return Some(ClaimState::Silent(holder));
+                }
+                self.watched().remove(path);
+                Some(ClaimState::Taken(holder))
+            }
+            state => Some(state),
+        }
+    }
+
+    fn watched(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Heartbeat>> {
+        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a sign of life until the time for it is over.
+    fn stays_silent(&self, path: &Path, first: Heartbeat) -> bool {
+        loop {
+            let beat = Heartbeat::of(path);
+            if beat.touched != first.touched || self.stop.is_due() {
+                return false;
+            }
+            if beat.at.duration_since(first.at) >= self.watch {
+                return true;
+            }
+            thread::sleep(self.watch / WATCH_LOOKS);
+        }
+    }
+}
+
+/// Makes the file of a claim, unless there is one. It is locked and names its holder when it gets its name: an empty
+/// one, left by a kill, would pass for that of a process on another machine.
+fn create_claim(folder: &Path, path: &Path, holder: &Holder) -> std::io::Result<File> {
+    let create = |path: &Path| {
+        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
+        // Whoever looks at it holds the lock for a moment. Without locks, the file's time decides.
+        let _ = file.lock();
+        write_holder(&file, holder)?;
+        Ok(file)
+    };
+    let (file, mut draft) = tempfile::Builder::new().prefix(DRAFT).make_in(folder, create)?.into_parts();
+    if renameat_with(CWD, &*draft, CWD, path, RenameFlags::NOREPLACE).is_ok() {
+        draft.disable_cleanup(true);
+        return Ok(file);
+    }
+    // Either the name is taken, which `create` finds too, or the file system cannot rename so (NFS, FUSE). The draft is
+    // closed before it is removed, since NFS keeps an open file under another name.
+    drop(file);
+    drop(draft);
+    create(path)
+}
+
+/// Removes the drafts that killed processes have left. A process that lives does without its own.
+fn remove_drafts(folder: &Path) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        if entry.file_name().as_encoded_bytes().starts_with(DRAFT.as_bytes()) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Writes a claim's text in one call, so that a kill leaves the old or the new one. The new one must not be shorter.
+fn write_holder(file: &File, holder: &Holder) -> std::io::Result<()> {
+    file.write_all_at(&serde_json::to_vec(holder)?, 0)?;
+    file.sync_all()
+}
+
+/// Writes a file's first byte anew, so that it gets the time of its file system.
+fn renew(file: &File) -> std::io::Result<()> {
+    let mut first = [0];
+    file.read_exact_at(&mut first, 0)?;
+    file.write_all_at(&first, 0)?;
+    file.sync_all()
+}
+
+impl Claim {
+    fn live(
+        &self,
+        folder: PathBuf,
+        mine: u64,
+        stop: Stop,
+        notify: Notify,
+    ) -> Option<(Sender<()>, JoinHandle<()>)> {
+        let file = self.file.try_clone().ok()?;
+        let (end, ended) = mpsc::channel();
+        let beat = move || {
+            while ended.recv_timeout(BEAT) == Err(RecvTimeoutError::Timeout) {
+                let _ = renew(&file);
+                if newest(&folder).is_ok_and(|newest| newest > Some(mine)) {
+                    let why =
+                        "another process has taken this point over, since this one gave no sign of life";
+                    notify(format!("{}: {why}; stopping", folder.display()));
+                    stop.say();
+                    return;
+                }
+            }
+        };
+        Some((end, thread::spawn(beat)))
+    }
+
+    /// Ends a point that is finished, or in which nothing was begun.
+    pub(super) fn remove(self) {
+        let _ = fs::remove_file(&self.path);
+    }
+
+    /// Gives an unfinished point back; `why`: the failure, or nothing.
+    pub(super) fn give_back(mut self, why: &str) {
+        self.fall_silent();
+        self.holder.left = Some(why.to_owned());
+        // Where it cannot be written the lock ends with this process anyway.
+        let _ = write_holder(&self.file, &self.holder);
+    }
+
+    fn fall_silent(&mut self) {
+        if let Some((end, beat)) = self.beat.take() {
+            drop(end);
+            let _ = beat.join();
+        }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.fall_silent();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn process() -> Claimant {
+        Claimant { watch: Duration::from_millis(50), ..Claimant::new(None, Stop::default(), drop) }
+    }
+
+    fn taken(folder: &Path) -> Option<Claim> {
+        process().take(folder).unwrap().ok()
+    }
+
+    /// The file of a process on another machine that gave its last sign of life so long ago.
+    fn elsewhere(folder: &Path, silence: Duration) -> (PathBuf, Holder) {
+        let path = path_of(folder, 4);
+        let other = Holder { machine: "node-7".into(), boot: "b".into(), process: 9, left: None };
+        fs::write(&path, serde_json::to_string(&other).unwrap()).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
+        file.set_modified(time_in(folder).unwrap() - silence).unwrap();
+        (path, other)
+    }
+
+    #[test]
+    fn a_point_has_one_holder_and_comes_back() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path();
+        let first = taken(folder).unwrap();
+        assert!(taken(folder).is_none());
+        assert!(
+            matches!(state_of(folder), ClaimState::Taken(holder) if holder.process == std::process::id())
+        );
+        first.give_back("no memory");
+        assert!(matches!(state_of(folder), ClaimState::Failed { why, .. } if why == "no memory"));
+        taken(folder).unwrap().give_back("");
+        assert_eq!(state_of(folder), ClaimState::Free);
+        // A process that dies gives nothing back, but its lock ends.
+        drop(taken(folder).unwrap());
+        let last = taken(folder).unwrap();
+        assert_eq!(fs::read_dir(folder).unwrap().count(), 1, "older files are gone");
+        last.remove();
+        assert_eq!(fs::read_dir(folder).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_process_on_another_machine_is_dead_when_it_stays_silent() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path();
+        let (_, other) = elsewhere(folder, Duration::ZERO);
+        assert_eq!(process().take(folder).unwrap().unwrap_err(), ClaimState::Taken(other.clone()));
+        let (path, _) = elsewhere(folder, SILENCE + BEAT);
+        let process = process();
+        assert_eq!(
+            process.take(folder).unwrap().unwrap_err(),
+            ClaimState::Silent(other),
+            "watched from here"
+        );
+        assert!(process.take(folder).unwrap().is_ok());
+        assert!(path_of(folder, 5).exists() && !path.exists());
+    }
+
+    #[test]
+    fn a_process_whose_clock_goes_slow_keeps_its_point() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path();
+        let (path, other) = elsewhere(folder, SILENCE * 2);
+        let process = process();
+        assert!(matches!(process.take(folder).unwrap(), Err(ClaimState::Silent(_))));
+        let file = File::options().write(true).open(&path).unwrap();
+        file.set_modified(time_in(folder).unwrap() - SILENCE * 2 + BEAT).unwrap();
+        assert_eq!(process.take(folder).unwrap().unwrap_err(), ClaimState::Taken(other));
+    }
+
+    #[test]
+    fn a_sign_of_life_has_the_time_of_the_file_system_and_changes_nothing_else() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, other) = elsewhere(folder.path(), SILENCE * 2);
+        renew(&File::options().read(true).write(true).open(&path).unwrap()).unwrap();
+        assert_eq!(state_of(folder.path()), ClaimState::Taken(other));
+    }
+
+    #[test]
+    fn what_failed_is_tried_by_processes_that_begin_later() {
+        let parent = tempfile::tempdir().unwrap();
+        let point = parent.path().join("lr=9");
+        let early = Claimant::new(Some(parent.path()), Stop::default(), drop);
+        // Times of files are as coarse as the clock's ticks.
+        let tick = || {
+            let now = time_in(parent.path()).unwrap();
+            while time_in(parent.path()).unwrap() == now {}
+        };
+        tick();
+        taken(&point).unwrap().give_back("no memory");
+        let refused = early.take(&point).unwrap().unwrap_err();
+        assert!(matches!(refused, ClaimState::Failed { why, .. } if why == "no memory"));
+        tick();
+        assert!(Claimant::new(Some(parent.path()), Stop::default(), drop).take(&point).unwrap().is_ok());
+    }
+
+    #[test]
+    fn of_many_that_want_a_point_one_gets_it() {
+        let folder = tempfile::tempdir().unwrap();
+        for _ in 0..20 {
+            let claims: Vec<Option<Claim>> = thread::scope(|scope| {
+                let all: Vec<_> = (0..8).map(|_| scope.spawn(|| taken(folder.path()))).collect();
+                all.into_iter().map(|one| one.join().unwrap()).collect()
+            });
+            assert_eq!(claims.iter().flatten().count(), 1);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Clients in the summary of a point: how the final model does for each, by the names that the data have, after
+//! fine-tuning, and for clients that never took part.
+
+use crate::trial_files::{TUNED, UNSEEN, UNSEEN_TUNED};
+use page::table;
+use serde_json::{Value, json};
+use simulation::{evaluation::Spread, training::ClientAtEnd};
+use std::collections::BTreeMap;
+
+/// Most clients of which each has a line.
+const SHOWN: usize = 20;
+
+/// Adds what is known of clients.
+pub(super) fn add_to(summary: &mut Value, clients: &[ClientAtEnd]) {
+    if clients.is_empty() {
+        return;
+    }
+    summary["by_client"] = json!(clients);
+    let spread = |is_unseen: bool, of: fn(&ClientAtEnd) -> &BTreeMap<String, f64>| {
+        let chosen = clients.iter().filter(|client| client.is_unseen == is_unseen);
+        Spread::of(chosen.filter_map(|client| of(client).get("accuracy").copied()).collect())
+    };
+    for (key, found) in [
+        (TUNED, spread(false, |client| &client.tuned)),
+        (UNSEEN, spread(true, |client| &client.metrics)),
+        (UNSEEN_TUNED, spread(true, |client| &client.tuned)),
+    ] {
+        if let Some(spread) = found {
+            summary[key] = json!(spread.mean);
+            summary[format!("{key}_worst_decile")] = json!(spread.worst_decile);
+        }
+    }
+}
+
+/// Lines for people.
+pub fn lines(summary: &Value) -> Vec<(String, String)> {
+    let percent = |key: &str| summary[key].as_f64().map(table::percent);
+    let mut lines = Vec::new();
+    for (key, name) in
+        [(TUNED, "after fine-tuning"), (UNSEEN, "unseen clients"), (UNSEEN_TUNED, "unseen, fine-tuned")]
+    {
+        if let (Some(mean), Some(worst)) = (percent(key), percent(&format!("{key}_worst_decile"))) {
+            lines.push((name.to_owned(), format!("{mean} on average, {worst} for the worst tenth")));
+        }
+    }
+    let clients: Vec<ClientAtEnd> = serde_json::from_value(summary["by_client"].clone()).unwrap_or_default();
+    if clients.len() <= SHOWN {
+        let named = clients.iter().filter(|client| !client.names.is_empty());
+        lines.extend(named.map(|client| (client.names.join(" + "), line(client))));
+    }
+    lines
+}
+
+/// A client that the data have a name for.
+fn line(client: &ClientAtEnd) -> String {
+    let ClientAtEnd { client: name, examples, held_out, metrics, .. } = client;
+    let accuracy = metrics.get("accuracy").map(|share| format!("accuracy {}", table::percent(*share)));
+    let others = || metrics.iter().next().map(|(name, value)| format!("{name} {value:.4}"));
+    let found = metrics.get("mae").map(|error| format!("mae {error:.4}"));
+    let result = accuracy.or(found).or_else(others);
+    let result = result.map(|result| format!(", {result} on {held_out} held out")).unwrap_or_default();
+    format!("{name}, {examples} examples{result}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hospitals_keep_their_names() {
+        let client = |number: usize, name: &str, is_unseen, accuracy: f64| ClientAtEnd {
+            client: format!("worker-{number}"),
+            names: vec![name.to_owned()],
+            examples: 80,
+            held_out: 10,
+            is_unseen,
+            metrics: BTreeMap::from([("accuracy".to_owned(), accuracy)]),
+            tuned: BTreeMap::from([("accuracy".to_owned(), accuracy + 0.25)]),
+        };
+        let mut summary = json!({});
+        let clients =
+            [client(1, "north", false, 0.5), client(2, "south", false, 0.75), client(3, "west", true, 0.25)];
+        add_to(&mut summary, &clients);
+        assert_eq!([&summary[TUNED], &summary[UNSEEN], &summary[UNSEEN_TUNED]], [0.875, 0.25, 0.5]);
+        let lines = lines(&summary);
+        assert_eq!(lines[0].1, "87.50 % on average, 75.00 % for the worst tenth");
+        let north = "worker-1, 80 examples, accuracy 50.00 % on 10 held out";
+        assert!(lines.contains(&("north".to_owned(), north.to_owned())), "{lines:?}");
+    }
+}

@@ -1,0 +1,180 @@
+//! The data of simulations and evaluations: found, loaded once, shared by all points.
+
+use crate::{ExperimentError, FailureKind, Notify};
+use data::{self, Both, Dataset, Source, Split, TableKeys};
+use proto::spec::{
+    DataSpec, RunSpec,
+    schema::{Content, Schema},
+};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    str::FromStr,
+};
+
+/// `--data PATH` or `--data NAME=PATH`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DataArg {
+    name: Option<String>,
+    path: PathBuf,
+}
+
+impl DataArg {
+    /// Path of the data set.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl FromStr for DataArg {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.is_empty() {
+            return Err("expected PATH or NAME=PATH".into());
+        }
+        let named = text.split_once('=').filter(|(name, _)| !name.contains(['/', '.']) && !name.is_empty());
+        Ok(match named {
+            Some((name, path)) => Self { name: Some(name.to_owned()), path: path.into() },
+            None => Self { name: None, path: text.into() },
+        })
+    }
+}
+
+/// Data set, characters in a sequence, seed of drawn digits, schema and size that the run gives.
+type Key = (String, usize, u64, String);
+
+/// A data set as a run has it.
+#[derive(Debug, Clone)]
+pub struct Loaded {
+    /// Training examples.
+    pub train: Dataset,
+    /// Held-out examples.
+    pub test: Dataset,
+    /// Digest of files, which may change under a folder of results; nothing for what is drawn.
+    pub digest: Option<String>,
+}
+
+/// Data sets by the name that runs have for them.
+#[derive(Debug)]
+pub struct Library {
+    places: Vec<DataArg>,
+    examples: u32,
+    keys: TableKeys,
+    notify: Notify,
+    loaded: BTreeMap<Key, Loaded>,
+}
+
+impl Library {
+    /// `examples`: how many digits are drawn; `keys`: what is decided about tables.
+    pub fn new(places: &[DataArg], examples: u32, keys: TableKeys, notify: Notify) -> Self {
+        Self { places: places.to_vec(), examples, keys, notify, loaded: BTreeMap::new() }
+    }
+
+    fn source(&self, spec: &RunSpec) -> Result<Source, ExperimentError> {
+        let name = &spec.data.name;
+        let own = self.places.iter().find(|place| place.name.as_deref() == Some(name));
+        if let Some(place) = own.or_else(|| self.places.iter().find(|place| place.name.is_none())) {
+            let path = place.path.canonicalize().map_err(|error| {
+                ExperimentError::new(
+                    FailureKind::NotFound,
+                    format!("--data {}: {error}", place.path.display()),
+                )
+            })?;
+            let (_, source) =
+                data::detect(&path).map_err(|error| ExperimentError::usage(format!("--data: {error}")))?;
+            return Ok(source.with_keys(&self.keys));
+        }
+        if name == "digits" {
+            // Digits are drawn as by the demo; with a division that stays they stay, too.
+            let train = self.examples as usize;
+            let test = (train / 5).clamp(10, 2_000);
+            return Ok(Source::Digits { train, test, seed: spec.division_seed() });
+        }
+        Err(ExperimentError::usage(format!(
+            "where is the data set `{name}`? Give its folder or file with --data PATH"
+        )))
+    }
+
+    /// Loads training and held-out examples.
+    pub fn load(&mut self, spec: &RunSpec) -> Result<Loaded, ExperimentError> {
+        let source = self.source(spec)?;
+        let drawn = matches!(source, Source::Digits { .. });
+        let run = spec.data_to_read();
+        let DataSpec { name, sequence, schema, size, fit, predicts, .. } = &run;
+        let schema = schema.as_ref().map(Schema::to_json).unwrap_or_default();
+        let form = format!("{schema} {size:?} {fit:?} {predicts:?}");
+        let key = (name.clone(), *sequence, if drawn { spec.division_seed() } else { 0 }, form);
+        if let Some(known) = self.loaded.get(&key) {
+            return Ok(known.clone());
+        }
+        let Both { train, test, notes } = source.load_both(&run).map_err(|error| unreadable(spec, &error))?;
+        if let Some(line) = train.line() {
+            (self.notify)(notes.iter().fold(format!("{name}: {line}"), |text, note| text + "; " + note));
+        }
+        if let (Some(_), None, Some(schema)) = (&spec.privacy, &spec.data.schema, train.schema()) {
+            let what = match schema.content() {
+                Content::Text(_) => "the alphabet is collected from the data",
+                Content::Table(_) | Content::Images(_) => "means and deviations are measured on the data",
+            };
+            (self.notify)(format!(
+                "warning: {what}, which the run's promise does not cover; `[data.schema]` in the run file gives them"
+            ));
+        }
+        let digest = (!drawn).then(|| format!("{}{}", train.digest(), test.digest()));
+        let loaded = Loaded { train, test, digest };
+        if drawn {
+            // One for each seed of a sweep would fill the memory.
+            self.loaded.retain(|(name, ..), _| *name != key.0);
+        }
+        self.loaded.insert(key, loaded.clone());
+        Ok(loaded)
+    }
+
+    /// Loads what a model is judged on: all rows of a new table; of the one that it was trained on, and of other data,
+    /// the held-out split. `held_out`: of every table.
+    pub fn judged(&self, spec: &RunSpec, held_out: bool) -> Result<Dataset, ExperimentError> {
+        let source = self.source(spec)?;
+        let source = match (&source, &spec.data.schema) {
+            (Source::Table(table), None) => {
+                (self.notify)(
+                    "warning: this model does not say how its inputs were scaled; the file's own scale is used".to_owned(),
+                );
+                data::detect_plain(&table.path).map_err(|error| unreadable(spec, &error))?
+            }
+            _ => source,
+        };
+        let run = spec.data_to_read();
+        let data = if held_out { source.load_as(&run, Split::Test) } else { source.load_unseen(&run) };
+        let data = data.map_err(|error| unreadable(spec, &error))?;
+        if let Some(line) = data.line() {
+            (self.notify)(line.to_owned());
+        }
+        Ok(data)
+    }
+}
+
+fn unreadable(spec: &RunSpec, error: &data::DataError) -> ExperimentError {
+    ExperimentError::new(FailureKind::NotFound, format!("data set `{}`: {error}", spec.data.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_no_path() {
+        let read = |text: &str| text.parse::<DataArg>().unwrap();
+        assert_eq!(read("mnist=/d"), DataArg { name: Some("mnist".into()), path: "/d".into() });
+        assert_eq!(read("/d/a=b").name, None);
+        assert!("".parse::<DataArg>().is_err());
+    }
+
+    #[test]
+    fn a_missing_place_is_asked_for() {
+        let spec =
+            RunSpec::from_toml("name='x'\nrounds=1\n[model]\nkind='linear'\n[data]\nname='mnist'").unwrap();
+        let failure = Library::new(&[], 100, TableKeys::default(), drop).load(&spec).unwrap_err();
+        assert!(failure.message.contains("`mnist`") && failure.message.contains("--data"), "{failure}");
+    }
+}

@@ -1,0 +1,258 @@
+//! `starling simulate --forget`: how much of a client methods of "unlearning" leave in a model, on somebody's own task.
+//! The simulation runs with the client and without it, and the method has to stand beside the second.
+
+use super::{
+    Library, SweepHost, SweepOptions,
+    plan::{Point, Sweep},
+    points,
+};
+use crate::{ExperimentError, FailureKind};
+use algorithms::subspace::Climb;
+use engine::{Model, load_safetensors};
+use proto::spec::{LocalSpec, Mode, RunSpec};
+use simulation::{
+    training::{Shares, client_name},
+    unlearning::{Knowledge, Leaving, spared_layers},
+};
+use std::{path::Path, sync::Arc};
+
+/// Way to take a client out of a model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnlearningMethod {
+    /// Trains again without the client.
+    Again,
+    /// Goes uphill on the client's data.
+    Uphill,
+    /// Goes uphill across the directions of the others' inputs (Li et al. 2023); for `linear` and `mlp`.
+    Subspace,
+}
+
+/// Options of the unlearning experiment.
+#[derive(Debug, Clone)]
+pub struct UnlearningOptions {
+    /// How the client is taken out of the model that it has helped to train.
+    pub method: UnlearningMethod,
+    /// Steps uphill.
+    pub steps: u32,
+    /// Share of the others' inputs that the subspace method spares, below 1.
+    pub energy: f64,
+    /// Rounds of the others alone, after the client has left: the model is judged before and after them.
+    pub more: Option<u64>,
+}
+
+/// Norm to which the gradient of a step uphill is shortened.
+const CLIP: f64 = 1.0;
+
+/// A model in the table.
+#[derive(Debug)]
+pub struct Row {
+    /// Description of how the model was obtained.
+    pub name: String,
+    /// Accuracy and membership inference scores of the model.
+    pub known: Knowledge,
+}
+
+/// Runs both simulations, takes the client out, and compares.
+pub fn main(
+    client: &str,
+    unlearning: &UnlearningOptions,
+    sweep: &Sweep,
+    options: &SweepOptions,
+    host: &dyn SweepHost,
+) -> Result<Vec<Row>, ExperimentError> {
+    let point = checked(sweep)?;
+    let mut library =
+        Library::new(&options.data, options.examples, options.table_keys.clone(), options.notify);
+    let data = library.load(&point.spec)?;
+    let clients = point.clients_of(&data.train)?;
+    let shares =
+        Shares::of_run(&point.spec, &data.train, clients).map_err(|error| super::point::failure(&error))?;
+    let absent = number_of(client, point, &shares)?;
+    let model = Model::new(&point.spec.model, data.train.info()).map_err(ExperimentError::usage)?;
+    let model = model.with_threads(options.threads);
+    if model.predicts_numbers() {
+        return Err(ExperimentError::usage(
+            "--forget: right predictions are compared, and this run predicts a number",
+        ));
+    }
+    if unlearning.method == UnlearningMethod::Subspace {
+        spared_layers(&model).map_err(|error| super::point::failure(&error))?;
+    }
+
+    let with = Point { name: format!("with-{client}"), label: None, ..point.clone() };
+    let without =
+        Point { name: format!("without-{client}"), label: None, absent: Some(absent), ..point.clone() };
+    let mut points = vec![with, without];
+    let trained = simulated(&points, &model, options, host)?;
+    let leaving = Leaving { model: &model, w: &trained[0], shares: &shares, client: absent };
+    let mut models = vec![(format!("trained with {client}"), trained[0].clone())];
+    models.extend(taken_out(&leaving, point, unlearning)?);
+    if let Some(rounds) = unlearning.more {
+        let UnlearningOptions { method, steps, energy, .. } = *unlearning;
+        let names = [points[0].name.clone(), format!("{method:?}-{steps}-{energy}").to_lowercase()];
+        points.extend(names.iter().zip(&models).map(|(name, (_, w))| Point {
+            name: format!("{name}-then-{rounds}"),
+            label: None,
+            spec: further(&point.spec, rounds),
+            absent: Some(absent),
+            weights: Some(Arc::new(w.clone())),
+            ..point.clone()
+        }));
+        // The first two are finished.
+        let later = simulated(&points, &model, options, host)?.split_off(2);
+        let name = format!("… and {rounds} more rounds without it");
+        let pairs = models.into_iter().zip(later);
+        models = pairs.flat_map(|(before, w)| [before, (name.clone(), w)]).collect();
+    }
+    models.push((format!("trained again without {client}"), trained[1].clone()));
+    let judged = |(name, w): (String, Vec<f32>)| {
+        let known = leaving.knowledge(&w, &data.test).map_err(|error| super::point::failure(&error))?;
+        Ok(Row { name, known })
+    };
+    models.into_iter().map(judged).collect()
+}
+
+/// Runs the points, or what is missing of them, and gives their models.
+fn simulated(
+    points: &[Point],
+    model: &Model,
+    options: &SweepOptions,
+    host: &dyn SweepHost,
+) -> Result<Vec<Vec<f32>>, ExperimentError> {
+    let outcome = points::run(&Sweep { points: points.to_vec() }, options, host, &mut |_| Ok(()))?;
+    points::whole(&outcome)?;
+    if outcome.elsewhere > 0 {
+        return Err(ExperimentError::new(
+            FailureKind::Create,
+            format!("{}: another process simulates here; wait until it has ended", options.out.display()),
+        ));
+    }
+    (0..points.len()).map(|at| read(model, &options.folder(points, at))).collect()
+}
+
+/// The run that goes on for so many rounds, with the last round's learning rate and mini-batch.
+fn further(spec: &RunSpec, rounds: u64) -> RunSpec {
+    let last = spec.rounds.saturating_sub(1);
+    let lr = spec.lr(last);
+    let batch = spec.batch(last);
+    let mut spec = spec.clone();
+    spec.local =
+        LocalSpec { lr, lr_decay: 1.0, schedule: None, warmup: 0, batch, growth: None, ..spec.local };
+    spec.rounds = rounds;
+    spec
+}
+
+fn refused<T>(why: &str) -> Result<T, ExperimentError> {
+    Err(ExperimentError::usage(format!("--forget: {why}")))
+}
+
+/// The one setting; refuses what cannot be compared.
+fn checked(sweep: &Sweep) -> Result<&Point, ExperimentError> {
+    let [point] = sweep.points.as_slice() else {
+        return refused("one setting with one seed is compared, and this is a sweep");
+    };
+    if point.spec.mode == Mode::Decentralised {
+        return refused("peers have no older model in common; expected a federated run");
+    }
+    if point.spec.privacy.is_some() {
+        return refused(
+            "nobody has paid for steps on one client's data in a private run; leave `[privacy]` out",
+        );
+    }
+    if point.spec.external().is_some() {
+        return refused(
+            "this program does not have the network of a model of your own; choose a built-in one",
+        );
+    }
+    if point.spec.provider().is_some() {
+        return refused(
+            "a model that only answers would have to be asked for every record; choose a built-in one",
+        );
+    }
+    Ok(point)
+}
+
+/// A client's number, by its name in the run or in the data.
+fn number_of(client: &str, point: &Point, shares: &Shares) -> Result<usize, ExperimentError> {
+    let clients = shares.clients();
+    let is_it = |index: &usize| client_name(*index) == client || shares.names(*index) == [client];
+    match (0..clients).find(is_it) {
+        Some(_) if clients < 2 => refused("nobody would be left to train"),
+        Some(_) if point.spec.cohort.min_updates >= clients => refused(&format!(
+            "each round needs {} updates (`cohort.min_updates`), and without `{client}` there are {} clients; set a \
+             smaller number",
+            point.spec.cohort.min_updates,
+            clients - 1
+        )),
+        Some(index) => Ok(index),
+        None => refused(&format!(
+            "there is no client `{client}`; expected {} to {}",
+            client_name(0),
+            client_name(clients.saturating_sub(1))
+        )),
+    }
+}
+
+/// The model of a finished point.
+fn read(model: &Model, folder: &Path) -> Result<Vec<f32>, ExperimentError> {
+    let file = folder.join("model.safetensors");
+    let damaged = |error: &dyn std::fmt::Display| {
+        ExperimentError::new(FailureKind::Data, format!("{}: {error}", file.display()))
+    };
+    let bytes = std::fs::read(&file).map_err(|error| damaged(&error))?;
+    load_safetensors(model, &bytes).map_err(|error| damaged(&error))
+}
+
+/// The model that the method makes, and its name; training again has its row anyway.
+fn taken_out(
+    leaving: &Leaving<'_>,
+    point: &Point,
+    asked: &UnlearningOptions,
+) -> Result<Option<(String, Vec<f32>)>, ExperimentError> {
+    let UnlearningOptions { method, steps, energy, .. } = *asked;
+    let spec = &point.spec;
+    let lr = f64::from(spec.lr(spec.rounds.saturating_sub(1)));
+    let climb = Climb { steps, lr, clip: CLIP };
+    let batch = spec.local.batch;
+    let made = match method {
+        UnlearningMethod::Again => return Ok(None),
+        UnlearningMethod::Uphill => {
+            leaving.uphill(climb, batch, spec.seed).map(|w| (format!("{steps} steps uphill"), w))
+        }
+        UnlearningMethod::Subspace => leaving
+            .projected(climb, batch, spec.seed, energy)
+            .map(|w| (format!("{steps} steps uphill, projected ({energy})"), w)),
+    };
+    made.map(Some).map_err(|error| super::point::failure(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_compared_is_refused_before_anything_is_trained() {
+        let asked =
+            "estimate={}\n[model]\nkind='black-box'\nprovider='ward'\nclasses=10\nprompt={kind='frame'}\n";
+        for (rest, want) in
+            [("[model]\nkind='linear'\n", None), (asked, Some("would have to be asked for every record"))]
+        {
+            let text = format!("name='a'\nrounds=2\n[data]\nname='d'\n[local]\nsteps=5\n{rest}");
+            let spec = RunSpec::from_toml(&text).unwrap();
+            let (name, clients) = (String::new(), Some(3));
+            let point = Point {
+                name,
+                label: None,
+                spec,
+                clients,
+                absent: None,
+                weights: None,
+                beside: None,
+                has_narrow_sums: false,
+            };
+            let refusal = checked(&Sweep { points: vec![point] }).err().map(|failure| failure.message);
+            assert_eq!(refusal.is_some(), want.is_some(), "{refusal:?}");
+            assert!(refusal.unwrap_or_default().contains(want.unwrap_or_default()), "{rest}");
+        }
+    }
+}

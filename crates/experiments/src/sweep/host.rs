@@ -1,0 +1,54 @@
+//! Services that a sweep needs from the program that runs it: signals, progress display and model providers.
+
+use crate::ExperimentError;
+use engine::Answers;
+use proto::{event::RunEvent, spec::RunSpec};
+use std::{os::unix::net::UnixStream, sync::Arc};
+
+/// The program that runs a sweep.
+pub trait SweepHost: Sync {
+    /// Registers a handler for the first termination signal. The handler receives a description of the signal.
+    fn on_signal(&self, handler: Box<dyn FnOnce(&'static str) + Send>) -> Result<(), ExperimentError>;
+
+    /// Returns the socket to the parent process, if that process serves a custom model.
+    fn parent_socket(&self) -> Result<Option<UnixStream>, ExperimentError>;
+
+    /// Returns true if queries to a black-box model are charged to a budget. Trials then run one at a time.
+    fn has_query_budget(&self) -> bool;
+
+    /// Returns the provider of the run's black-box model, or `None` if the run has no such model. `is_new` is true if no
+    /// query of this trial has been charged yet.
+    fn respondent(
+        &self,
+        run: &RunSpec,
+        clients: usize,
+        is_new: bool,
+    ) -> Result<Option<Respondent>, ExperimentError>;
+}
+
+/// Progress display of one trial.
+pub trait TrialProgress {
+    /// Reports that the trial starts after `committed` rounds. With `quiet`, no message is shown.
+    fn resume(&self, committed: u64, quiet: bool);
+
+    /// Updates the display after an event of the run.
+    fn event(&mut self, event: &RunEvent);
+
+    /// Shows a message without disturbing the display.
+    fn note(&self, text: &str);
+
+    /// Removes the display.
+    fn finish(&self);
+}
+
+/// Creates the progress display for a trial of `rounds` rounds. With `quiet`, the display is hidden.
+pub type ProgressFactory = fn(rounds: u64, quiet: bool) -> Box<dyn TrialProgress>;
+
+/// Whoever answers, and which one it is.
+#[derive(Debug, Clone)]
+pub struct Respondent {
+    /// The model that answers queries.
+    pub answers: Arc<dyn Answers>,
+    /// Digest of a saved model, or the provider's name.
+    pub version: String,
+}

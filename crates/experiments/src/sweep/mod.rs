@@ -1,0 +1,80 @@
+//! Plans and runs parameter sweeps. [`Sweep::read`] expands a run file into trials, and [`run`] simulates them. Several
+//! processes can share one output folder, and an interrupted sweep can be resumed.
+
+mod claims;
+pub mod clients;
+mod data;
+pub mod forget;
+mod host;
+mod own;
+mod peers;
+mod plan;
+mod point;
+mod points;
+mod settings;
+mod status;
+mod turns;
+
+pub use data::{DataArg, Library, Loaded};
+pub use host::{ProgressFactory, Respondent, SweepHost, TrialProgress};
+pub use plan::{Point, Seeds, Set, Sweep};
+pub use points::{Outcome, run, whole};
+pub use status::state;
+
+use crate::Notify;
+use ::data::TableKeys;
+use engine::cuda::Placement;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// Data, resources and output of a sweep.
+#[derive(Debug, Clone)]
+pub struct SweepOptions {
+    /// Locations of the data sets.
+    pub data: Vec<DataArg>,
+    /// Settings for reading tabular data.
+    pub table_keys: TableKeys,
+    /// Number of procedural digits to generate when the run needs no data files.
+    pub examples: u32,
+    /// Command that serves a custom model.
+    pub model: Option<String>,
+    /// Number of processes started with that command.
+    pub processes: u16,
+    /// Total number of threads, at least 1.
+    pub threads: usize,
+    /// Device and precision for training.
+    pub placement: Placement,
+    /// Number of trials that run concurrently.
+    pub parallel: u16,
+    /// Time after which the sweep stops between two rounds.
+    pub time_limit: Option<Duration>,
+    /// Output folder.
+    pub out: PathBuf,
+    /// Minimum time between two checkpoints, in seconds.
+    pub checkpoint: u64,
+    /// Memory for client state, in MB. The rest is kept in files.
+    pub state_memory: u64,
+    /// Derives privacy noise from the seed. This is for tests and gives no privacy.
+    pub reproducible_noise: bool,
+    /// Names or numbers of the trials to run. An empty list selects all trials.
+    pub only: Vec<String>,
+    /// Suppresses progress output. Warnings are still reported.
+    pub quiet: bool,
+    /// Receives warnings and status messages.
+    pub notify: Notify,
+    /// Creates the progress display of each trial.
+    pub progress: ProgressFactory,
+}
+
+impl SweepOptions {
+    fn folder(&self, points: &[Point], at: usize) -> PathBuf {
+        trial_folder(&self.out, points, at)
+    }
+}
+
+/// Returns the folder of the trial at index `at`. A single trial writes directly to `out`.
+pub fn trial_folder(out: &Path, points: &[Point], at: usize) -> PathBuf {
+    if points.len() > 1 { out.join(&points[at].name) } else { out.to_owned() }
+}

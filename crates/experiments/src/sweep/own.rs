@@ -1,0 +1,53 @@
+//! Models of one's own in simulations: `--model COMMAND`, or the process that has started this one.
+
+use super::{SweepHost, SweepOptions, plan::Point, point::Examples};
+use crate::{ExperimentError, FailureKind};
+use simulation::training::OwnModels;
+use std::{collections::BTreeMap, sync::Arc};
+use training::{
+    TrainError,
+    objective::{Command, ObjectiveTrainer, Process},
+};
+
+/// Whether the process that started this one answers for the models of all points, one question at a time.
+pub(super) fn is_shared(points: &[Point], options: &SweepOptions) -> bool {
+    options.model.is_none() && points.iter().any(|point| point.spec.external().is_some())
+}
+
+/// Starts the processes for one point, and asks what the model is made of.
+pub(super) fn open(
+    point: &Point,
+    options: &SweepOptions,
+    host: &dyn SweepHost,
+) -> Result<Examples, ExperimentError> {
+    let clients = point.clients.unwrap_or_default();
+    let model = point.spec.external().map_or("", |model| model.name.as_str());
+    let failed = |error: TrainError| ExperimentError::new(FailureKind::Failed, error.to_string());
+    let trainer = |process| ObjectiveTrainer::new(model, process, "");
+    let processes = if let Some(command) = &options.model {
+        let command = Command {
+            command: command.split_whitespace().map(str::to_owned).collect(),
+            dir: None,
+            env: BTreeMap::new(),
+        };
+        let threads = (options.threads / usize::from(options.processes)).max(1);
+        let start = |_| Process::start(model, command.clone(), threads).map(trainer);
+        let started: Result<Vec<_>, _> = (0..options.processes).map(start).collect();
+        started.map_err(|error| failed(error.into()))?
+    } else {
+        let parent = host.parent_socket()?.ok_or_else(|| {
+            ExperimentError::usage(format!(
+                "`{model}` is a model of one's own: give the program that answers for it, e.g. --model \
+                 \"python client.py\""
+            ))
+        })?;
+        let process = Process::over(model, parent, 0).map_err(|error| failed(error.into()))?;
+        vec![trainer(process.keeping_line())]
+    };
+    let processes = OwnModels::new(processes);
+    let opened = processes.open(&point.spec, clients).map_err(failed)?;
+    let train = opened.train.clone();
+    let test = opened.test.clone();
+    let own = Some(Arc::new((processes, opened)));
+    Ok(Examples { train, test, clients, digest: None, own, answers: None })
+}

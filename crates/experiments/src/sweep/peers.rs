@@ -1,0 +1,71 @@
+//! A point without a coordinator: simulated peers, and what they leave behind.
+
+use super::{
+    plan::Point,
+    point::{How, failure},
+};
+use crate::{ExperimentError, storage};
+use page::{plot, process};
+use proto::event::{Metrics, RunEvent};
+use serde_json::{Value, json};
+use simulation::{
+    peers::{self, Line, Notice, Outcome},
+    training::Setup,
+};
+use std::time::Instant;
+
+/// Runs a point without a coordinator and writes its results; gives its summary.
+pub(super) fn run(point: &Point, setup: &Setup, how: &How) -> Result<Value, ExperimentError> {
+    let began = Instant::now();
+    let mut board = (how.progress)(setup.spec.rounds, how.quiet);
+    let mut resumed = 0;
+    let mut watch = |notice: Notice<'_>| match notice {
+        Notice::Started { rounds } => {
+            resumed = rounds;
+            board.resume(rounds, how.quiet);
+        }
+        Notice::Round(line) => board.event(&RunEvent::RoundMetrics { metrics: line.metrics.clone().into() }),
+    };
+    let done = peers::run_keeping_state(setup, &mut watch);
+    board.finish();
+    let outcome = done.map_err(|error| failure(&error))?;
+    results(point, setup, &outcome, began.elapsed().as_secs_f64(), resumed)
+}
+
+fn results(
+    point: &Point,
+    setup: &Setup,
+    outcome: &Outcome,
+    seconds: f64,
+    resumed: u64,
+) -> Result<Value, ExperimentError> {
+    let path = |name: &str| setup.folder.join(name);
+    let spec = toml::to_string(&point.spec).map_err(ExperimentError::internal)?;
+    storage::write_file(&path("run.toml"), spec.as_bytes())?;
+    storage::write_file(&path("model.safetensors"), &outcome.model)?;
+    let metrics: Vec<Metrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
+    let title = if point.name.is_empty() { &point.spec.name } else { &point.name };
+    // A run of a bare vector has nothing to draw.
+    let plot = plot::svg(title, &metrics).ok();
+    if let Some(plot) = &plot {
+        storage::write_file(&path("plot.svg"), plot.as_bytes())?;
+    }
+    let last = outcome.lines.last();
+    let judged = outcome.lines.iter().rev().find(|line| line.metrics.eval_accuracy.is_some());
+    let of = |value: fn(&Line) -> Option<f64>| judged.and_then(value);
+    let accuracies = || metrics.iter().filter_map(|line| line.eval_accuracy);
+    Ok(json!({
+        "point": point.name, "name": point.spec.name, "algorithm": point.spec.algorithm.label(),
+        "topology": outcome.topology, "clients": setup.clients, "seed": point.spec.seed, "rounds": metrics.len(),
+        "accuracy": of(|line| line.metrics.eval_accuracy), "best_accuracy": accuracies().reduce(f64::max),
+        "loss": of(|line| line.metrics.eval_loss), "worst_accuracy": of(|line| line.worst_accuracy),
+        "consensus_accuracy": of(|line| line.consensus_accuracy), "consensus_loss": of(|line| line.consensus_loss),
+        "consensus_distance": last.and_then(|line| line.consensus_distance),
+        "consensus_predicted": last.and_then(|line| line.consensus_predicted),
+        "mass": last.map(|line| line.mass), "peers": outcome.peers,
+        "bytes_down": 0, "bytes_up": metrics.iter().map(|line| line.bytes_up).sum::<u64>(),
+        "parameters": outcome.parameters, "model_digest": outcome.digest, "seconds": seconds, "resumed": resumed,
+        "peak_bytes": process::peak_memory(std::process::id()), "model_file": path("model.safetensors"),
+        "metrics_file": path("metrics.jsonl"), "plot_file": plot.map(|_| path("plot.svg")),
+    }))
+}

@@ -1,0 +1,530 @@
+//! Turns a run file, its [simulation] and [sweep] tables and the flags into the points of a sweep. Every
+//! point is checked before the first one runs.
+
+use super::settings::{FolderNames, SETTINGS, lay_over};
+use crate::{ExperimentError, rule::OwnRules};
+use data::Dataset;
+use proto::spec::{PartitionSpec, RunSpec};
+use std::{collections::BTreeSet, path::Path, str::FromStr, sync::Arc};
+use toml::{Table, Value};
+use training::objective::Command;
+
+/// Points that a sweep may have.
+const MOST: usize = 10_000;
+
+/// `--set KEY=VALUE,…`
+#[derive(Debug, Clone, PartialEq)]
+pub struct Set {
+    path: Vec<String>,
+    values: Vec<Value>,
+}
+
+/// `--seeds`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Seeds(Vec<u64>);
+
+/// One setting of everything.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Point {
+    /// Name that tells it from the others; also its folder's.
+    pub name: String,
+    /// Label of its settings as it was typed, where the name has another spelling of it.
+    pub(super) label: Option<String>,
+    /// The run.
+    pub spec: RunSpec,
+    /// Number of clients; `None`: as many as the data name.
+    pub clients: Option<usize>,
+    /// Client that never takes part, by its number from 0.
+    pub(super) absent: Option<usize>,
+    /// Weights of a model that is trained further.
+    pub(super) weights: Option<Arc<Vec<f32>>>,
+    /// Process that computes the server's step, where no formula says it.
+    pub(super) beside: Option<Command>,
+    /// Marks a run whose real workers would send coarser integers than simulated ones.
+    pub has_narrow_sums: bool,
+}
+
+/// Every point, in order.
+#[derive(Debug)]
+pub struct Sweep {
+    /// The trials, in the order of the run file.
+    pub points: Vec<Point>,
+}
+
+impl Point {
+    /// Number of clients on these examples.
+    pub(super) fn clients_of(&self, train: &Dataset) -> Result<usize, ExperimentError> {
+        if let Some(clients) = self.clients {
+            return Ok(clients);
+        }
+        let named = self.spec.data.partition.as_ref().map(|division| data::named_clients(train, division));
+        let named = named.transpose().map_err(ExperimentError::usage)?.flatten();
+        named.ok_or_else(|| ExperimentError::usage(HOW_MANY))
+    }
+}
+
+const HOW_MANY: &str = "how many clients? Give --clients, or `clients` under [simulation]";
+
+/// Whether the data, or the file that divides them, can tell how many clients there are.
+fn names_clients(spec: &RunSpec) -> bool {
+    let division = spec.data.partition.as_ref();
+    let named = matches!(division, Some(PartitionSpec::Natural {} | PartitionSpec::File { .. }));
+    named && spec.external().is_none()
+}
+
+impl FromStr for Set {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong =
+            || format!("`{text}`: expected KEY=VALUE, e.g. local.lr=0.1 or algorithm.kind=fedavg,scaffold");
+        let (key, values) = text.split_once('=').ok_or_else(wrong)?;
+        let path: Vec<String> = key.split('.').map(|part| part.trim().to_owned()).collect();
+        if path.iter().any(String::is_empty) || values.trim().is_empty() {
+            return Err(wrong());
+        }
+        Ok(Self { path, values: split(values).into_iter().map(value).collect() })
+    }
+}
+
+impl FromStr for Seeds {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong =
+            || format!("`{text}`: expected a range such as 0..3 (0, 1 and 2) or a list such as 0,4,7");
+        let number = |text: &str| text.trim().parse::<u64>().map_err(|_| wrong());
+        let seeds: Vec<u64> = match text.split_once("..") {
+            Some((from, to)) => {
+                let from = number(from)?;
+                let to = number(to)?;
+                if to.saturating_sub(from) > MOST as u64 {
+                    return Err(format!("`{text}`: more than {MOST} seeds"));
+                }
+                (from..to).collect()
+            }
+            None => text.split(',').map(number).collect::<Result<_, _>>()?,
+        };
+        if seeds.is_empty() { Err(wrong()) } else { Ok(Self(seeds)) }
+    }
+}
+
+/// Splits at commas outside of brackets, braces and quotes.
+fn split(text: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut depth = 0_i32;
+    let mut quote = None;
+    for (at, c) in text.char_indices() {
+        match (c, quote) {
+            ('"' | '\'', None) => quote = Some(c),
+            (c, Some(open)) if c == open => quote = None,
+            ('[' | '{', None) => depth += 1,
+            (']' | '}', None) => depth -= 1,
+            (',', None) if depth == 0 => {
+                parts.push(&text[start..at]);
+                start = at + 1;
+            }
+            _ => {}
+        }
+    }
+    parts.push(&text[start..]);
+    parts
+}
+
+/// A TOML value; what is none is a string.
+fn value(text: &str) -> Value {
+    let text = text.trim();
+    let parsed = format!("x = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("x"));
+    parsed.unwrap_or_else(|| Value::String(text.to_owned()))
+}
+
+/// Puts a value at a path, making tables on the way.
+fn put(table: &mut Table, path: &[String], value: Value) -> Result<(), String> {
+    let (last, above) = path.split_last().ok_or("an empty key path")?;
+    let mut at = table;
+    for part in above {
+        let next = at.entry(part.clone()).or_insert_with(|| Value::Table(Table::new()));
+        at = next.as_table_mut().ok_or_else(|| format!("`{}`: `{part}` is no table", path.join(".")))?;
+    }
+    at.insert(last.clone(), value);
+    Ok(())
+}
+
+/// The lists of a [sweep] table, whether its keys are quoted paths or nested tables.
+fn axes(table: Table, above: &[String], out: &mut Vec<Set>) -> Result<(), String> {
+    for (key, inner) in table {
+        let mut path = above.to_vec();
+        path.extend(key.split('.').map(str::to_owned));
+        match inner {
+            Value::Table(inner) => axes(inner, &path, out)?,
+            Value::Array(values) if !values.is_empty() => out.push(Set { path, values }),
+            _ => return Err(format!("sweep: `{}`: expected a list of values", path.join("."))),
+        }
+    }
+    Ok(())
+}
+
+impl Sweep {
+    /// Reads the file's text; flags win over it.
+    pub fn read(
+        text: &str,
+        sets: &[Set],
+        seeds: Option<&Seeds>,
+        clients: Option<usize>,
+        rules: &mut OwnRules,
+    ) -> Result<Self, String> {
+        let mut base: Table =
+            text.parse().map_err(|error: toml::de::Error| proto::nearest::explain(&error.to_string()))?;
+        let mut varied = Vec::new();
+        if let Some(sweep) = base.remove("sweep") {
+            let Value::Table(sweep) = sweep else { return Err("sweep: expected a table".into()) };
+            axes(sweep, &[], &mut varied)?;
+        }
+        for set in sets {
+            varied.retain(|known: &Set| known.path != set.path);
+            varied.push(set.clone());
+        }
+        let simulation = base.remove("simulation").unwrap_or_else(|| Value::Table(Table::new()));
+        let Value::Table(mut simulation) = simulation else {
+            return Err("simulation: expected a table".into());
+        };
+        let own = simulation.remove("seeds");
+        let named = own.map(|own| seeds_of(&own)).transpose()?;
+        if let Some(Seeds(seeds)) = seeds.or(named.as_ref()) {
+            varied.retain(|known| known.path != ["seed"]);
+            let values = seeds.iter().map(|seed| Value::Integer(*seed as i64)).collect();
+            varied.push(Set { path: vec!["seed".into()], values });
+        }
+        if let Some(clients) = clients {
+            varied.retain(|known| known.path != ["simulation", "clients"]);
+            simulation.insert("clients".into(), Value::Integer(clients as i64));
+        }
+        base.insert("simulation".into(), Value::Table(simulation));
+        // Settings that are compared stand first: of a sweep that is cut off some are there for all values.
+        varied.sort_by_key(|set| set.path != [SETTINGS]);
+        let count = varied.iter().try_fold(1_usize, |product, set| product.checked_mul(set.values.len()));
+        if count.is_none_or(|count| count > MOST) {
+            return Err(format!("sweep: more than {MOST} points"));
+        }
+        let mut points = vec![Draft { table: base, names: Vec::new(), label: None }];
+        for set in &varied {
+            points = vary(points, set)?;
+        }
+        let finished = points.into_iter().map(|draft| finish(draft, rules));
+        let points: Vec<Point> = finished.collect::<Result<_, _>>()?;
+        let names: BTreeSet<&str> = points.iter().map(|point| point.name.as_str()).collect();
+        if names.len() < points.len() {
+            return Err("sweep: two points have the same values".into());
+        }
+        Ok(Self { points })
+    }
+
+    /// Points in the order in which they are run: all settings with one seed, then with the next.
+    pub fn order(&self) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.points.len()).collect();
+        order.sort_by_key(|at| self.points[*at].spec.seed);
+        order
+    }
+
+    /// Places in that order, from 0, of the points that are named, or have these numbers from 1; all without any.
+    pub fn chosen(&self, only: &[String]) -> Result<Vec<usize>, ExperimentError> {
+        let order = self.order();
+        if only.is_empty() {
+            return Ok((0..order.len()).collect());
+        }
+        let find = |wanted: &String| {
+            let number = wanted.parse().ok().filter(|number| (1..=order.len()).contains(number));
+            let named = || order.iter().position(|at| self.points[*at].name == *wanted);
+            number.map(|number: usize| number - 1).or_else(named).ok_or_else(|| {
+                let text = format!(
+                    "--only {wanted}: no such point, expected 1 to {} or a name of `--list`",
+                    order.len()
+                );
+                ExperimentError::usage(text)
+            })
+        };
+        let places: Result<BTreeSet<usize>, ExperimentError> = only.iter().map(find).collect();
+        Ok(places?.into_iter().collect())
+    }
+
+    /// Looks for files that divide the data beside the run file, where they are not in the working folder.
+    pub fn look_beside(&mut self, run_file: &Path) {
+        let Some(folder) = run_file.parent() else { return };
+        for point in &mut self.points {
+            if let Some(PartitionSpec::File { path }) = &mut point.spec.data.partition {
+                let beside = folder.join(&*path);
+                if !Path::new(path).exists() && beside.exists() {
+                    *path = beside.to_string_lossy().into_owned();
+                }
+            }
+        }
+    }
+}
+
+fn seeds_of(value: &Value) -> Result<Seeds, String> {
+    match value {
+        Value::String(text) => text.parse(),
+        Value::Array(list) => {
+            let seed = |value: &Value| value.as_integer().and_then(|seed| u64::try_from(seed).ok());
+            let seeds: Option<Vec<u64>> = list.iter().map(seed).collect();
+            let wrong = || "simulation.seeds: expected a list of numbers of at least 0".to_owned();
+            seeds.filter(|seeds| !seeds.is_empty()).map(Seeds).ok_or_else(wrong)
+        }
+        _ => Err("simulation.seeds: expected a list of numbers, or \"0..3\"".into()),
+    }
+}
+
+/// A point to which some of the sweep's values were given.
+#[derive(Clone)]
+struct Draft {
+    table: Table,
+    /// Parts of the point's name.
+    names: Vec<String>,
+    label: Option<String>,
+}
+
+fn vary(points: Vec<Draft>, set: &Set) -> Result<Vec<Draft>, String> {
+    let mut out = Vec::with_capacity(points.len() * set.values.len());
+    let mut folders = FolderNames::default();
+    for point in points {
+        for (number, value) in set.values.iter().enumerate() {
+            let mut point = point.clone();
+            if set.path == [SETTINGS] {
+                let label = lay_over(&mut point.table, value, number)?;
+                let name = folders.of(&label, number);
+                point.label = (label != name).then_some(label);
+                point.names.push(name);
+            } else {
+                put(&mut point.table, &set.path, value.clone())?;
+                if set.values.len() > 1 {
+                    point.names.push(label(set, number));
+                }
+            }
+            out.push(point);
+        }
+    }
+    Ok(out)
+}
+
+/// `lr=0.1`; a table goes by its kind where that tells it from the others.
+fn label(set: &Set, number: usize) -> String {
+    let key = match set.path.as_slice() {
+        [.., above, last] if last == "kind" => above,
+        [.., last] => last,
+        [] => "",
+    };
+    let kind = |value: &Value| value.get("kind").and_then(Value::as_str).map(str::to_owned);
+    let value = &set.values[number];
+    let text = match value {
+        Value::String(text) => text.clone(),
+        Value::Table(_) => {
+            let own = kind(value).unwrap_or_default();
+            let same = set.values.iter().filter(|other| kind(other).as_deref() == Some(&own)).count();
+            if same == 1 { own } else { format!("{own}-{}", number + 1) }
+        }
+        other => other.to_string(),
+    };
+    let clean = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' };
+    format!("{key}={}", text.chars().map(clean).collect::<String>())
+}
+
+fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
+    let Draft { mut table, names, label } = draft;
+    let name = names.join(",");
+    let at = |problem: String| if name.is_empty() { problem } else { format!("point {name}: {problem}") };
+    let Some(Value::Table(mut simulation)) = table.remove("simulation") else {
+        return Err("simulation: expected a table".into());
+    };
+    let clients = simulation.remove("clients");
+    if let Some((unknown, _)) = simulation.into_iter().next() {
+        return Err(at(format!("simulation: unknown key `{unknown}`, expected `clients` or `seeds`")));
+    }
+    let counted = clients.as_ref().map(|clients| counted(clients).map_err(at)).transpose()?;
+    rules.fill_in(&mut table).map_err(|failure| at(failure.message))?;
+    let text = toml::to_string(&table).map_err(|error| at(error.to_string()))?;
+    let mut spec = RunSpec::from_toml(&text).map_err(|error| at(without_line_number(&error.to_string())))?;
+    // Masks change no model, and a simulation has nobody to hide from. With compression the section stays: it makes all
+    // clients of a round keep the same places.
+    let has_narrow_sums = spec.has_narrow_sums() && !spec.has_private_sum();
+    if spec.compression.is_none() {
+        spec.secure = None;
+    }
+    let nodes = spec.topology.as_ref().map(|topology| topology.nodes);
+    if let (Some(clients), Some(nodes)) = (counted, nodes.filter(|nodes| counted != Some(*nodes))) {
+        return Err(at(format!(
+            "simulation.clients is {clients}, expected the {nodes} of `topology.nodes`, or nothing"
+        )));
+    }
+    let clients = counted.or(nodes);
+    if clients.is_none() && !names_clients(&spec) {
+        return Err(at(HOW_MANY.to_owned()));
+    }
+    let beside = rules.process_of(&spec).map_err(at)?;
+    Ok(Point { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums })
+}
+
+/// A parser's message with the line that it quotes, but not its number: that is one of a text that nobody has typed.
+fn without_line_number(message: &str) -> String {
+    let lines: Vec<&str> = message.lines().map(str::trim).collect();
+    match lines[..] {
+        [_, "|", quoted, _, ref problem @ ..] => {
+            let quoted = quoted.split_once("| ").map_or(quoted, |(_, line)| line);
+            format!("`{quoted}`: {}", problem.join(" "))
+        }
+        _ => message.to_owned(),
+    }
+}
+
+fn counted(clients: &Value) -> Result<usize, String> {
+    let counted = clients.as_integer().and_then(|clients| usize::try_from(clients).ok()).filter(|n| *n > 0);
+    counted.ok_or_else(|| format!("simulation.clients is {clients}, expected a number of at least 1"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: &str = "
+        name = 'x'
+        rounds = 2
+        [model]
+        kind = 'mlp'
+        [data]
+        name = 'digits'
+        partition = { kind = 'dirichlet', alpha = 0.5 }
+        [simulation]
+        clients = 20
+    ";
+
+    fn read(extra: &str, sets: &[&str], seeds: Option<&str>) -> Result<Vec<Point>, String> {
+        let sets: Vec<Set> = sets.iter().map(|set| set.parse().unwrap()).collect();
+        let seeds = seeds.map(|seeds| seeds.parse::<Seeds>().unwrap());
+        Sweep::read(&format!("{FILE}\n{extra}"), &sets, seeds.as_ref(), None, &mut OwnRules::default())
+            .map(|sweep| sweep.points)
+    }
+
+    fn names(points: &[Point]) -> Vec<&str> {
+        points.iter().map(|point| point.name.as_str()).collect()
+    }
+
+    #[test]
+    fn one_point_is_the_file_with_its_settings() {
+        let points = read("", &["local.lr=0.5", "model.hidden=[8, 4]", "cohort.size=3"], None).unwrap();
+        assert_eq!((points.len(), points[0].name.as_str(), points[0].clients), (1, "", Some(20)));
+        assert_eq!((points[0].spec.local.lr, points[0].spec.cohort.size), (0.5, Some(3)));
+        assert_eq!(points[0].spec.model, proto::spec::ModelSpec::Mlp { hidden: vec![8, 4] });
+    }
+
+    #[test]
+    fn values_multiply() {
+        let points =
+            read("", &["algorithm.kind=fedavg,scaffold", "simulation.clients=5,6"], Some("0..2")).unwrap();
+        assert_eq!(points.len(), 8);
+        assert_eq!(
+            names(&points)[..3],
+            [
+                "algorithm=fedavg,clients=5,seed=0",
+                "algorithm=fedavg,clients=5,seed=1",
+                "algorithm=fedavg,clients=6,seed=0"
+            ]
+        );
+        assert_eq!(
+            (points[7].spec.algorithm.kind.as_str(), points[7].clients, points[7].spec.seed),
+            ("scaffold", Some(6), 1)
+        );
+    }
+
+    #[test]
+    fn a_file_can_hold_its_sweep() {
+        let extra = "seeds = [3, 4]\n[sweep]\nalgorithm = [{kind='fedavg'}, {kind='fedprox', prox=0.2}, {kind='fedprox', prox=0.3}]\ndata.partition.alpha = [0.1, 1]";
+        let points = read(extra, &[], None).unwrap();
+        assert_eq!(points.len(), 12);
+        let third = points.iter().find(|point| point.name == "algorithm=fedprox-3,alpha=1,seed=4").unwrap();
+        assert_eq!(third.spec.algorithm.params["prox"], serde_json::json!(0.3));
+        // Flags win.
+        let points = read(extra, &["data.partition.alpha=7"], Some("9")).unwrap();
+        assert_eq!(names(&points), ["algorithm=fedavg", "algorithm=fedprox-2", "algorithm=fedprox-3"]);
+        assert_eq!(points[0].spec.seed, 9);
+    }
+
+    #[test]
+    fn labels_that_differ_in_greek_letters_have_folders_of_their_own() {
+        let points = read("[sweep]\nsettings = [{label='α=1'}, {label='β=1', rounds=3}]", &[], None).unwrap();
+        assert_eq!(names(&points), ["-=1", "-=1-2"]);
+        assert_eq!(points[1].label.as_deref(), Some("β=1"));
+    }
+
+    #[test]
+    fn mistakes_are_named_before_anything_runs() {
+        for (extra, sets, want) in [
+            ("", vec!["local.lrr=1"], "did you mean `lr`"),
+            ("", vec!["algorithm.kind=fedavg,scafold"], "point algorithm=scafold: algorithm.kind"),
+            ("", vec!["algorithm.prox=1"], "`[algorithm]`: missing field `kind`"),
+            ("[sweep]\nsettings = [{label='α'}, {label='β'}, {label='α'}]", vec![], "same values"),
+            ("", vec!["rounds.x=1"], "`rounds` is no table"),
+            ("client = 3", vec![], "unknown key `client`"),
+            ("seeds = [-1]", vec![], "simulation.seeds"),
+            ("[sweep]\nrounds = 3", vec![], "sweep: `rounds`: expected a list"),
+            ("", vec!["seed=1,1"], "same values"),
+            ("", vec!["simulation.clients=0"], "at least 1"),
+        ] {
+            let error = read(extra, &sets, None).unwrap_err();
+            assert!(error.contains(want), "{extra} {sets:?}: {error}");
+        }
+        let uncounted = FILE.replace("clients = 20", "");
+        let read = |text: &str| Sweep::read(text, &[], None, None, &mut OwnRules::default());
+        let error = read(&uncounted).unwrap_err();
+        assert!(error.contains("--clients"), "{error}");
+        let named = uncounted.replace("kind = 'dirichlet', alpha = 0.5", "kind = 'natural'");
+        assert_eq!(read(&named).unwrap().points[0].clients, None, "the data tell");
+        for wrong in ["lr", "=3", "a..b=3", "a="] {
+            assert!(wrong.parse::<Set>().is_err(), "{wrong}");
+        }
+        for wrong in ["", "3..3", "x", "-1"] {
+            assert!(wrong.parse::<Seeds>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_experiments_are_read() {
+        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/experiments");
+        for (file, points) in [
+            ("sweep-cifar10.toml", 72),
+            ("sweep-cifar10-reduced.toml", 64),
+            ("sweep-cifar10-cpu.toml", 24),
+            ("sweep-cifar10-sharpness.toml", 10),
+            ("sweep-cifar10-long.toml", 2),
+            ("sweep-cifar10-graphs.toml", 9),
+            ("sweep-cifar10-predictor.toml", 5),
+            ("sweep-mnist.toml", 14),
+            ("personal-mnist.toml", 8),
+            ("fedslr-mnist.toml", 5),
+            ("fl-simulator-mnist.toml", 33),
+        ] {
+            let text = std::fs::read_to_string(folder.join(file)).unwrap();
+            let sweep = Sweep::read(&text, &[], None, None, &mut OwnRules::default())
+                .unwrap_or_else(|problem| panic!("{file}: {problem}"));
+            assert_eq!(sweep.points.len(), points, "{file}");
+        }
+    }
+
+    #[test]
+    fn points_are_chosen_by_number_or_name() {
+        let points = read("", &["algorithm.kind=fedavg,scaffold"], Some("0..2")).unwrap();
+        let sweep = Sweep { points };
+        let chosen =
+            |only: &[&str]| sweep.chosen(&only.iter().map(|&one| one.to_owned()).collect::<Vec<_>>());
+        assert_eq!(sweep.order(), [0, 2, 1, 3], "every setting with one seed, then with the next");
+        assert_eq!(chosen(&[]).unwrap(), [0, 1, 2, 3]);
+        assert_eq!(chosen(&["4", "algorithm=scaffold,seed=0"]).unwrap(), [1, 3]);
+        for wrong in ["0", "5", "fedavg"] {
+            assert!(chosen(&[wrong]).unwrap_err().message.contains("expected 1 to 4"), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn commas_inside_a_value_do_not_split_it() {
+        assert_eq!(split("[1,2],{a=1,b=2},'x,y',z"), ["[1,2]", "{a=1,b=2}", "'x,y'", "z"]);
+    }
+}

@@ -1,0 +1,342 @@
+//! The points of a sweep: one after the other or side by side, until all are done or time is up. One that fails does not
+//! keep the others from running.
+
+use super::{
+    Library, SweepHost, SweepOptions,
+    claims::{ClaimState, Claimant},
+    data::Loaded,
+    own,
+    plan::{Point, Sweep},
+    point,
+    turns::Turns,
+};
+use crate::{
+    ExperimentError, FailureKind,
+    trial_files::{SUMMARY, is_unfinished},
+};
+use serde_json::Value;
+use simulation::training::Stop;
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Outcome of the points.
+#[derive(Debug)]
+pub struct Outcome {
+    /// Folders of those that are finished, in the sweep's order.
+    pub folders: Vec<PathBuf>,
+    /// Points that are not finished: time was up, or a signal came.
+    pub(super) left: usize,
+    /// Points that other processes run.
+    pub elsewhere: usize,
+    /// Points that failed while this process ran, here or in another one, and why.
+    pub(super) failed: Vec<(String, ExperimentError)>,
+    /// The signal that came, if one did.
+    pub(super) interrupted: Option<&'static str>,
+}
+
+struct Work<'a> {
+    points: &'a [Point],
+    /// Order in which they are run.
+    order: Vec<usize>,
+    options: &'a SweepOptions,
+    host: &'a dyn SweepHost,
+    stop: Stop,
+    claimant: Claimant,
+    turns: Mutex<Turns>,
+    library: Mutex<Library>,
+    done: Mutex<Done<'a>>,
+}
+
+struct Done<'a> {
+    finished: Vec<usize>,
+    failed: Vec<(usize, ExperimentError)>,
+    /// Failure that ends the whole sweep.
+    failure: Option<ExperimentError>,
+    report: &'a mut (dyn FnMut(&Value) -> Result<(), ExperimentError> + Send),
+}
+
+/// Outcome of an attempt to run a point.
+enum Attempt {
+    Finished(Value),
+    /// Another process runs the point.
+    Elsewhere,
+    /// Another process ran it, and is watched.
+    Silent,
+}
+
+/// Runs every point; `report` hears of each that is finished.
+///
+/// # Errors
+/// The failure of the only point, or the first one that concerns all: what is printed or written cannot be. Points that
+/// run beside it stop at their next round.
+pub fn run(
+    sweep: &Sweep,
+    options: &SweepOptions,
+    host: &dyn SweepHost,
+    report: &mut (dyn FnMut(&Value) -> Result<(), ExperimentError> + Send),
+) -> Result<Outcome, ExperimentError> {
+    let deadline = options.time_limit.and_then(|limit| Instant::now().checked_add(limit));
+    let chosen = sweep.chosen(&options.only)?;
+    let total = chosen.len();
+    let stop = Stop::at(deadline);
+    let shared = (sweep.points.len() > 1).then_some(options.out.as_path());
+    let work = Work {
+        points: &sweep.points,
+        order: sweep.order(),
+        options,
+        host,
+        claimant: Claimant::new(shared, stop.clone(), options.notify),
+        stop,
+        turns: Mutex::new(Turns::new(chosen.into_iter())),
+        library: Mutex::new(Library::new(
+            &options.data,
+            options.examples,
+            options.table_keys.clone(),
+            options.notify,
+        )),
+        done: Mutex::new(Done { finished: Vec::new(), failed: Vec::new(), failure: None, report }),
+    };
+    let interrupted = Arc::new(OnceLock::new());
+    let stop = work.stop.clone();
+    let told = Arc::clone(&interrupted);
+    let notify = options.notify;
+    host.on_signal(Box::new(move |why| {
+        notify(format!("{why}: stopping after the round that runs; once more: at once"));
+        let _ = told.set(why);
+        stop.say();
+    }))?;
+    let lanes = work.lanes();
+    thread::scope(|scope| {
+        for _ in 1..lanes {
+            scope.spawn(|| work.go());
+        }
+        work.go();
+    });
+    let elsewhere = work.turns().others();
+    let Done { mut finished, mut failed, failure, .. } =
+        work.done.into_inner().unwrap_or_else(PoisonError::into_inner);
+    if let Some(failure) = failure {
+        return Err(failure);
+    }
+    finished.sort_unstable();
+    failed.sort_unstable_by_key(|(at, _)| *at);
+    let left = total - finished.len() - failed.len() - elsewhere;
+    let failed = failed.into_iter().map(|(at, why)| (sweep.points[at].name.clone(), why)).collect();
+    let folders = finished.into_iter().map(|at| options.folder(&sweep.points, at)).collect();
+    Ok(Outcome { folders, left, elsewhere, failed, interrupted: interrupted.get().copied() })
+}
+
+impl Work<'_> {
+    fn lanes(&self) -> usize {
+        let is_one = own::is_shared(self.points, self.options) || self.host.has_query_budget();
+        let most = if is_one { 1 } else { self.points.len().max(1) };
+        usize::from(self.options.parallel).clamp(1, most)
+    }
+
+    fn go(&self) {
+        loop {
+            if self.stop.is_due() {
+                return;
+            }
+            let Some(place) = self.turns().next() else { return };
+            let attempt = match self.attempt(place) {
+                Ok(Attempt::Elsewhere) => {
+                    self.turns().is_elsewhere(place);
+                    continue;
+                }
+                Ok(Attempt::Silent) => {
+                    self.turns().is_silent(place);
+                    continue;
+                }
+                Ok(Attempt::Finished(summary)) => Ok(summary),
+                Err(failure) => Err(failure),
+            };
+            let at = self.order[place];
+            let mut done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
+            let fatal = match attempt {
+                Ok(summary) => (done.report)(&summary).map(|()| done.finished.push(at)).err(),
+                // The point is counted among those that are not finished.
+                Err(failure) if failure.kind == FailureKind::Unfinished => None,
+                Err(failure) if failure.kind == FailureKind::Create || !self.is_sweep() => Some(failure),
+                Err(failure) => {
+                    (self.options.notify)(format!("{} failed: {failure}", self.points[at].name));
+                    done.failed.push((at, failure));
+                    None
+                }
+            };
+            if let Some(failure) = fatal {
+                self.stop.say();
+                done.failure.get_or_insert(failure);
+                return;
+            }
+        }
+    }
+
+    fn is_sweep(&self) -> bool {
+        self.points.len() > 1
+    }
+
+    fn turns(&self) -> MutexGuard<'_, Turns> {
+        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs a point, or what is missing of it, unless another process does.
+    fn attempt(&self, place: usize) -> Result<Attempt, ExperimentError> {
+        let folder = self.options.folder(self.points, self.order[place]);
+        if folder.join(SUMMARY).exists() {
+            return self.one(place).map(Attempt::Finished);
+        }
+        let claim = match self.claimant.take(&folder).map_err(|error| point::unwritable(&folder, &error))? {
+            Ok(claim) => claim,
+            Err(ClaimState::Silent(_)) => return Ok(Attempt::Silent),
+            Err(ClaimState::Failed { why, .. }) => {
+                return Err(ExperimentError::new(FailureKind::Failed, why));
+            }
+            Err(ClaimState::Taken(holder)) if !self.is_sweep() => {
+                let text = format!(
+                    "{}: {holder} simulates here; wait until it has ended, or choose another --out",
+                    folder.display()
+                );
+                return Err(ExperimentError::new(FailureKind::Create, text));
+            }
+            Err(_) => return Ok(Attempt::Elsewhere),
+        };
+        let run = self.one(place);
+        let code = run.as_ref().err().map(|failure| failure.kind);
+        if code != Some(FailureKind::Unfinished) {
+            self.turns().has_ended();
+        }
+        match &run {
+            Ok(_) => claim.remove(),
+            Err(failure) => {
+                // Other processes on a sweep need to know what failed, even if it was before anything was written.
+                let is_news = self.is_sweep() && failure.kind != FailureKind::Unfinished;
+                let cannot_begin = failure.kind == FailureKind::Create && !is_unfinished(&folder);
+                if cannot_begin || (!is_news && point::is_unused(&folder)) {
+                    claim.remove();
+                    let _ = std::fs::remove_dir(&folder);
+                } else if matches!(failure.kind, FailureKind::Unfinished | FailureKind::Create) {
+                    claim.give_back("");
+                } else {
+                    claim.give_back(&failure.message);
+                }
+            }
+        }
+        run.map(Attempt::Finished)
+    }
+
+    fn one(&self, place: usize) -> Result<Value, ExperimentError> {
+        let at = self.order[place];
+        let point = &self.points[at];
+        let options = self.options;
+        let many = self.points.len() > 1;
+        if many && !options.quiet {
+            (self.options.notify)(format!("{}/{}: {}", place + 1, self.points.len(), point.name));
+        }
+        let data = if point.spec.external().is_some() {
+            own::open(point, options, self.host)?
+        } else {
+            let loaded = self.library.lock().unwrap_or_else(PoisonError::into_inner).load(&point.spec)?;
+            let Loaded { train, test, digest } = loaded;
+            let clients = point.clients_of(&train)?;
+            let is_new = point::is_unused(&options.folder(self.points, at));
+            let answers = self.host.respondent(&point.spec, clients, is_new)?;
+            point::Examples { train, test, clients, digest, own: None, answers }
+        };
+        let how = point::How {
+            threads: (options.threads / self.lanes()).max(1),
+            placement: options.placement.clone(),
+            checkpoint: Duration::from_secs(options.checkpoint),
+            memory: options.state_memory.saturating_mul(1_000_000) / self.lanes() as u64,
+            quiet: options.quiet || self.lanes() > 1,
+            reproducible_noise: options.reproducible_noise,
+            stop: self.stop.clone(),
+            notify: options.notify,
+            progress: options.progress,
+        };
+        point::run(point, &options.folder(self.points, at), data, &how)
+    }
+}
+
+/// Fails if a point of a sweep failed, or is not finished.
+pub fn whole(outcome: &Outcome) -> Result<(), ExperimentError> {
+    let Outcome { folders, left, elsewhere, failed, interrupted } = outcome;
+    let total = folders.len() + left + elsewhere + failed.len();
+    let sum = format!(
+        "{} of {total} points failed; the same command tries them once more:{}",
+        failed.len(),
+        reasons(failed)
+    );
+    if *left > 0 {
+        let (code, why) = match interrupted {
+            Some(signal) => (FailureKind::Interrupted, *signal),
+            None => (FailureKind::Unfinished, "time is up"),
+        };
+        let done = folders.len();
+        let state = match total {
+            1 => "the simulation is not finished".to_owned(),
+            _ => format!("{done} of {total} points are finished"),
+        };
+        let text = format!("{why}: {state}; give the same command to go on");
+        return Err(ExperimentError::new(
+            code,
+            if failed.is_empty() { text } else { format!("{text}\n{sum}") },
+        ));
+    }
+    let Some((_, ExperimentError { kind: first, .. })) = failed.first() else { return Ok(()) };
+    let is_one = failed.iter().all(|(_, failure)| failure.kind == *first);
+    Err(ExperimentError::new(if is_one { *first } else { FailureKind::Failed }, sum))
+}
+
+/// Each reason, and below it the points that failed by it.
+fn reasons(failed: &[(String, ExperimentError)]) -> String {
+    let mut reasons: Vec<(&str, String)> = Vec::new();
+    for (point, ExperimentError { message, .. }) in failed {
+        let line = format!("\n    {point}");
+        match reasons.iter_mut().find(|(known, _)| known == message) {
+            Some((_, points)) => points.push_str(&line),
+            None => reasons.push((message, line)),
+        }
+    }
+    reasons.iter().map(|(why, points)| format!("\n  {why}:{points}")).collect::<Vec<_>>().concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outcome(left: usize, failed: &[(&str, FailureKind, &str)]) -> Outcome {
+        let failed =
+            failed.iter().map(|(point, code, why)| ((*point).to_owned(), ExperimentError::new(*code, why)));
+        Outcome { folders: vec!["a".into()], left, elsewhere: 1, failed: failed.collect(), interrupted: None }
+    }
+
+    #[test]
+    fn a_sweep_ends_with_what_is_true_of_its_points() {
+        let (one, other) =
+            (("lr=9", FailureKind::Failed, "it diverged"), ("lr=x", FailureKind::Usage, "no number"));
+        for (left, failed, code) in [
+            (0, vec![], None),
+            (0, vec![other], Some(FailureKind::Usage)),
+            (0, vec![one, other], Some(FailureKind::Failed)),
+            (1, vec![other], Some(FailureKind::Unfinished)),
+        ] {
+            assert_eq!(whole(&outcome(left, &failed)).err().map(|failure| failure.kind), code, "{failed:?}");
+        }
+    }
+
+    #[test]
+    fn points_that_failed_alike_share_a_reason() {
+        let failed = [
+            ("a", FailureKind::Failed, "why"),
+            ("b", FailureKind::Usage, "else"),
+            ("c", FailureKind::Failed, "why"),
+        ];
+        let text = whole(&outcome(0, &failed)).unwrap_err().message;
+        assert!(text.ends_with(":\n  why:\n    a\n    c\n  else:\n    b"), "{text}");
+    }
+}
