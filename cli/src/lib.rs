@@ -56,9 +56,12 @@ use exit::{Code, Failure};
 use page::{describe, events, plot, table};
 use std::process::ExitCode;
 
+/// The package version and the build identifier that `build.rs` computes.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("STARLING_BUILD_ID"), ")");
+
 /// Trains one model on many machines that keep their own data.
 #[derive(Debug, Parser)]
-#[command(name = "starling", version, max_term_width = 110, after_long_help = exit::HELP)]
+#[command(name = "starling", version = VERSION, max_term_width = 110, after_long_help = exit::HELP)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -98,6 +101,7 @@ enum Command {
 /// Parses the arguments, does what they ask, and says how it went.
 pub fn main() -> ExitCode {
     memory::settle();
+    proto::build_info::set_version(VERSION);
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {

@@ -5,6 +5,7 @@
 //! from a peer becomes a domain value here, once, or an error that names what was wrong.
 
 pub mod approval;
+pub mod build_info;
 pub mod chunk;
 pub mod digest;
 pub mod event;
