@@ -1,5 +1,5 @@
-//! Processor time of ε and of calibration over all reference cases, with the error of ε against the
-//! contour reference of the fixtures. What `docs/reference/benchmarks.md` reports.
+//! Measures the CPU time of computing ε and of calibrating noise for all reference cases, and the error of ε
+//! against the fixtures' reference values. `docs/reference/benchmarks.md` reports the results.
 //!
 //! `cargo run --release -p privacy --example accountant_speed [-- PART_OF_AN_ID]`
 
@@ -11,7 +11,7 @@ use privacy::{
 };
 use serde_json::Value;
 
-/// Processor milliseconds of this thread so far; the kernel counts them in steps of a few.
+/// Returns this thread's CPU time in milliseconds. The kernel updates it every few milliseconds.
 fn processor_ms() -> f64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux has this file");
     let nanoseconds: f64 =
@@ -19,7 +19,7 @@ fn processor_ms() -> f64 {
     nanoseconds / 1e6
 }
 
-/// Processor milliseconds of one call, from as many calls as take 60 together, and the last result.
+/// Repeats `call` for 60 ms of CPU time. Returns the mean milliseconds per call and the last result.
 fn timed<T>(call: impl Fn() -> T) -> (f64, T) {
     let began = processor_ms();
     let mut calls = 0.0;
@@ -83,7 +83,7 @@ fn main() {
         }
         let delta = case["delta"].as_f64().expect("a number");
         let rounds = case["steps"].as_u64().expect("a number");
-        // Its own rounds, and a million.
+        // Measure the case's own number of rounds, and also one million rounds.
         for rounds in if rounds == 1_000_000 { vec![rounds] } else { vec![rounds, 1_000_000] } {
             let line = measure(case, rounds, delta);
             let error = line.error.map_or("-".to_owned(), |error| format!("{error:+.1e}"));

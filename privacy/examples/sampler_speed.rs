@@ -1,5 +1,5 @@
-//! Processor time of one draw: our exact samplers, opendp's exact one, and rand_distr's inexact normal
-//! rounded to integers, all in one run. What `docs/reference/benchmarks.md` reports.
+//! Measures the CPU time per sample of Starling's exact samplers, OpenDP's exact sampler, and `rand_distr`'s
+//! inexact normal rounded to integers. `docs/reference/benchmarks.md` reports the results.
 //!
 //! `cargo build --workspace --examples && target/debug/examples/sampler_speed`
 
@@ -18,18 +18,18 @@ use rand_chacha_09::{
 };
 use rand_distr::{Distribution, StandardNormal};
 
-/// Processor nanoseconds of this thread so far; the kernel counts them in steps of a few milliseconds.
+/// Returns this thread's CPU time in nanoseconds. The kernel updates it every few milliseconds.
 fn processor_ns() -> f64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux has this file");
     text.split(' ').next().and_then(|first| first.parse().ok()).expect("it opens with a number")
 }
 
-/// Prints the processor time of one of the draws that a call makes.
+/// Prints the CPU time per sample, where each call generates `draws` samples.
 fn report(name: &str, draws: usize, mut call: impl FnMut(u64)) {
     let began = processor_ns();
     let mut calls = 0;
     while processor_ns() - began < 4e8 {
-        // The clock costs as much as hundreds of draws.
+        // Reading the clock costs as much as hundreds of samples, so batch the calls.
         for _ in 0..10 {
             call(calls);
             calls += 1;
@@ -38,7 +38,7 @@ fn report(name: &str, draws: usize, mut call: impl FnMut(u64)) {
     println!("{:10.1} ns  {name}", (processor_ns() - began) / (calls as f64 * draws as f64));
 }
 
-/// Prints the cost of a release of a large model, on all cores.
+/// Prints the time needed to add noise to a large model on all cores.
 #[allow(clippy::disallowed_methods, reason = "a measurement reads the clock")]
 fn report_large() {
     let mut sum = vec![1_i64; 100_000_000];

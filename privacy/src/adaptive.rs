@@ -1,8 +1,9 @@
-//! A clipping norm that follows a quantile of the norms (Andrew, Thakkar, McMahan and Ramaswamy 2021).
+//! Adaptive clipping, in which the clipping norm tracks a quantile of the update norms (Andrew, Thakkar,
+//! McMahan and Ramaswamy 2021).
 //!
-//! Each client also sends whether its contribution was within the norm. That bit is noised on the
-//! same integer machinery as the sum, and paid for from the same budget: the update gets a little
-//! more noise, such that both together cost what the update alone was to cost.
+//! Each client also sends one bit that indicates whether its update was within the norm. The sum of these
+//! bits gets exact integer noise, like the sum of the updates, and is charged to the same budget. The updates
+//! get slightly more noise, so that both releases together cost what the updates alone would have cost.
 
 use std::num::NonZeroU64;
 
@@ -10,23 +11,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClipNorm, NoiseMultiplier, ParameterError, Positive, Probability, parameters::require};
 
-/// The rule that moves the norm after each round.
+/// The rule that adjusts the clipping norm after each round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuantileClip {
-    /// The share of contributions that shall not be clipped; γ in the paper, 0.5 there.
+    /// Target fraction of updates that are not clipped. The paper calls it γ and uses 0.5.
     pub quantile: Probability,
-    /// Step of the logarithm of the norm; η_C in the paper, 0.2 there.
+    /// Learning rate for the logarithm of the norm. The paper calls it η_C and uses 0.2.
     pub learning_rate: Positive,
 }
 
 impl QuantileClip {
-    /// The multiplier for the update if both together shall cost `total` and the count of contributions
-    /// within the norm gets Gaussian noise of standard deviation `count_noise`: `(z⁻² − (2σ_b)⁻²)^{-1/2}`
-    /// (theorem 1). The bits are centred, so that one of them moves the count by a half.
+    /// Returns the noise multiplier for the updates, such that the updates and the count of unclipped updates
+    /// together cost the same as multiplier `total`.
+    ///
+    /// With Gaussian noise of standard deviation `count_noise` (σ_b) on the count, this is `(z⁻² −
+    /// (2σ_b)⁻²)^{-1/2}` (theorem 1). The bits are centred, so the count has sensitivity ½.
     ///
     /// # Errors
-    /// If the count alone costs as much: `2·count_noise` must exceed `total`.
+    /// Fails if the count alone would use the whole budget: `2·count_noise` must exceed `total`.
     pub fn split(total: NoiseMultiplier, count_noise: Positive) -> Result<NoiseMultiplier, ParameterError> {
         let z = total.get();
         let counts = 2.0 * count_noise.get();
@@ -34,12 +37,14 @@ impl QuantileClip {
         NoiseMultiplier::new((z.powi(-2) - counts.powi(-2)).powf(-0.5))
     }
 
-    /// The next norm: `C·exp(−η(b̃ − γ))`, where `b̃ = (Σ(bᵢ − ½) + noise)/expected + ½`. `within_less_half`
-    /// is the noised sum of the centred bits, `expected` the fixed expected number of clients. The
-    /// result stays within the bounds of a norm.
+    /// Returns the next norm, `C·exp(−η(b̃ − γ))` with `b̃ = (Σ(bᵢ − ½) + noise)/expected + ½`, clamped to
+    /// the valid range.
+    ///
+    /// `within_less_half` is the noisy sum of the centred bits, and `expected` is the fixed expected number
+    /// of clients.
     ///
     /// # Errors
-    /// If the noised sum is not finite.
+    /// Fails if the noisy sum is not finite.
     pub fn next(
         self,
         norm: ClipNorm,
@@ -54,55 +59,55 @@ impl QuantileClip {
     }
 }
 
-/// The norm of a run as it moves, to be stored with the run: each round's norm is fixed before the round
-/// opens and follows only from noised counts, so that it tells nothing that was not paid for.
+/// The adaptive clipping state, which is stored with the run. Each round's norm is fixed before the round
+/// opens and depends only on noisy counts, so it has no further privacy cost.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AdaptiveClip {
     rule: QuantileClip,
     /// Standard deviation of the noise on the count of centred bits; σ_b in the paper.
     count_noise: Positive,
-    /// The fixed expected number of clients, never the number that came.
+    /// The fixed expected number of clients, never the actual number of participants.
     expected: Positive,
     norm: ClipNorm,
     round: u64,
 }
 
 impl AdaptiveClip {
-    /// A run that starts with `norm`, which must not be chosen by looking at the data.
+    /// Creates the state with the initial `norm`, which must not be chosen by looking at the data.
     pub fn new(rule: QuantileClip, norm: ClipNorm, expected: Positive, count_noise: Positive) -> Self {
         Self { rule, count_noise, expected, norm, round: 0 }
     }
 
-    /// The norm of the round that is to come or under way.
+    /// Returns the clipping norm of the current or next round.
     pub fn norm(&self) -> ClipNorm {
         self.norm
     }
 
-    /// Number of rounds that moved the norm.
+    /// Returns the number of rounds that have adjusted the norm.
     pub fn round(&self) -> u64 {
         self.round
     }
 
-    /// A client's contribution to the count: twice the centred bit, so that it is a whole number.
+    /// Returns a client's contribution to the count: twice the centred bit, so that it is an integer.
     pub fn bit(within: bool) -> i64 {
         if within { 1 } else { -1 }
     }
 
-    /// Variance of the whole noise on the sum of [`Self::bit`]s, rounded up: `(2σ_b)²`. The largest
-    /// contribution to that sum is 1.
+    /// Returns the variance of the total noise on the sum of [`Self::bit`]s: `(2σ_b)²`, rounded up. That sum
+    /// has sensitivity 1.
     ///
     /// # Errors
-    /// If it is above the sampler's bound of 2^60.
+    /// Fails if the variance exceeds the sampler's limit of 2^60.
     pub fn count_variance(&self) -> Result<NonZeroU64, ParameterError> {
         let variance = (2.0 * self.count_noise.get()).powi(2).ceil().max(1.0);
         require(variance <= 2.0_f64.powi(60), "count_noise", self.count_noise.get(), "at most 2^29")?;
         Ok(NonZeroU64::new(variance as u64).unwrap_or(NonZeroU64::MIN))
     }
 
-    /// Closes a round with the noised sum of [`Self::bit`]s.
+    /// Ends a round, given the noisy sum of [`Self::bit`]s, and returns the new norm.
     pub fn close(&mut self, noised: i64) -> ClipNorm {
-        // A whole number is finite: the rule cannot refuse it.
+        // An integer is always finite, so this cannot fail.
         if let Ok(norm) = self.rule.next(self.norm, 0.5 * noised as f64, self.expected) {
             self.norm = norm;
         }
@@ -122,7 +127,7 @@ mod tests {
             quantile: Probability::new(0.75).unwrap(),
             learning_rate: Positive::new(0.2).unwrap(),
         };
-        // Norms 1, 2 … 100: the quantile is 75.
+        // With norms 1, 2, … 100, the target quantile is 75.
         let mut norm = ClipNorm::new(1.0).unwrap();
         for _ in 0..300 {
             let within = (1..=100).filter(|x| f64::from(*x) <= norm.get()).count() as f64;

@@ -1,8 +1,8 @@
-//! Lower bounds of ε from what an attacker gets right: the test that a mechanism which is broken does
-//! not pass, whatever its accountant says.
+//! Empirical privacy auditing: lower bounds on ε from the success of a membership inference attack. An audit
+//! can detect a broken mechanism regardless of what its accountant reports.
 //!
-//! Both bounds hold with the confidence that is asked for. A bound above the claimed ε proves that the
-//! claim is false; one below proves nothing.
+//! The bounds hold with the requested confidence. A bound above the claimed ε refutes the claim, whereas a
+//! lower one proves nothing.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,26 +15,28 @@ use crate::{
     parameters::require,
 };
 
-/// Thresholds that are tried on the first half of the scores.
+/// Number of candidate thresholds tried on one half of the scores.
 const THRESHOLDS: usize = 256;
 
-/// Lower bounds that telling two data sets apart proved.
+/// Lower bounds on the privacy parameters, obtained by distinguishing two neighbouring datasets.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Distinguished {
-    /// The least ε that fits at the δ asked about.
+    /// Lower bound on ε at the requested δ.
     pub epsilon: f64,
-    /// The least μ of Gaussian differential privacy that fits, for mechanisms that claim one.
+    /// Lower bound on μ, for mechanisms that claim Gaussian differential privacy.
     pub mu: f64,
-    /// Score from which on the attacker says "with".
+    /// Score at or above which the attacker guesses that the canary is present.
     pub threshold: f64,
 }
 
-/// Lower bounds from scores of independent runs on two neighbouring data sets, for example the inner product
-/// of a release with the canary's contribution: `with` it and `without`. Even runs choose a threshold, odd
-/// ones are counted with the bounds of Clopper and Pearson (1934).
+/// Computes lower bounds from the scores of independent runs `with` and `without` a canary. A score can be,
+/// for example, the inner product of a release with the canary's contribution.
+///
+/// Even-numbered runs choose the threshold. Odd-numbered runs estimate the error rates, with Clopper–Pearson
+/// (1934) intervals.
 ///
 /// # Errors
-/// If there are fewer than 20 scores of either, one is not finite, or δ is not in [0, 1).
+/// Fails if either list has fewer than 20 scores, a score is not finite, or δ is not in [0, 1).
 pub fn distinguish(
     with: &[f64],
     without: &[f64],
@@ -57,7 +59,7 @@ pub fn distinguish(
     candidates.sort_by(f64::total_cmp);
     let stride = candidates.len().div_ceil(THRESHOLDS);
     let candidates: Vec<f64> = candidates.into_iter().step_by(stride).collect();
-    // Four bounds may each fail: two rates, from both sides.
+    // Split the failure probability over four bounds: an upper and a lower bound for each of two rates.
     let fail = 0.25 * (1.0 - confidence.get());
     let best = |value: &dyn Fn(&Rates) -> f64| {
         let at = |threshold: f64| value(&Rates::at(&choose, threshold, fail));
@@ -71,7 +73,8 @@ pub fn distinguish(
     Ok(Distinguished { epsilon: epsilon.max(0.0), mu: mu.max(0.0), threshold })
 }
 
-/// Bounds of the rates of "with": lower and upper, for runs with and without.
+/// Confidence intervals (lower, upper) for the rate of guessing "present", in runs with and without the
+/// canary.
 struct Rates {
     with: (f64, f64),
     without: (f64, f64),
@@ -86,7 +89,8 @@ impl Rates {
         Self { with: rate(with), without: rate(without) }
     }
 
-    /// `P(E) ≤ e^ε Q(E) + δ` for the event and its complement, both ways.
+    /// Returns the lower bound on ε implied by `P(E) ≤ e^ε Q(E) + δ`, for the event and its complement in
+    /// both directions.
     fn epsilon(&self, delta: f64) -> f64 {
         let one = |least: f64, most: f64| ((least - delta).max(0.0) / most).ln();
         let p = self.with;
@@ -94,7 +98,8 @@ impl Rates {
         one(p.0, q.1).max(one(1.0 - q.1, 1.0 - p.0)).max(one(q.0, p.1)).max(one(1.0 - p.1, 1.0 - q.0))
     }
 
-    /// `Φ⁻¹(TPR) − Φ⁻¹(FPR) ≤ μ` (Dong, Roth and Su 2022, definition 2.6).
+    /// Returns the lower bound on μ implied by `Φ⁻¹(TPR) − Φ⁻¹(FPR) ≤ μ` (Dong, Roth and Su 2022, definition
+    /// 2.6).
     fn mu(&self) -> f64 {
         let one = |least: f64, most: f64| {
             if least <= 0.0 || most >= 1.0 { 0.0 } else { normal_quantile(least) - normal_quantile(most) }
@@ -103,7 +108,8 @@ impl Rates {
     }
 }
 
-/// Bounds of a probability of which `hits` of `tries` were seen; each fails with probability `fail`.
+/// Returns the Clopper–Pearson interval for `hits` successes in `tries` trials. Each end fails with
+/// probability `fail`.
 pub fn clopper_pearson(hits: u64, tries: u64, fail: f64) -> (f64, f64) {
     // P(X ≥ hits) rises with the probability, P(X ≤ hits) falls.
     let at_least = |p: f64| if hits == 0 { 1.0 } else { binomial_tail(tries, p, hits - 1) };
@@ -113,24 +119,25 @@ pub fn clopper_pearson(hits: u64, tries: u64, fail: f64) -> (f64, f64) {
     (low, high)
 }
 
-/// Guesses of an attacker about canaries that were each put into one training run with probability one half,
-/// independently.
+/// An attacker's membership guesses in a one-run audit, where each canary is included independently with
+/// probability ½.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guesses {
     /// Number of canaries.
     pub canaries: u64,
-    /// Number about which a guess was made; the others were abstained from.
+    /// Number of guesses made. The attacker abstains on the other canaries.
     pub made: u64,
-    /// Number of right guesses.
+    /// Number of correct guesses.
     pub right: u64,
 }
 
 impl Guesses {
-    /// Says "in" of the `sure` largest scores and "out" of the `sure` smallest. `sure` must not be
-    /// chosen by looking at `included`.
+    /// Guesses "included" for the `sure` highest scores and "excluded" for the `sure` lowest. `sure` must not
+    /// be chosen by looking at `included`.
     ///
     /// # Errors
-    /// If the lists differ in length, a score is not a number, or twice `sure` exceeds the canaries.
+    /// Fails if the slices differ in length, a score is NaN, or `sure` is not between 1 and half the number
+    /// of canaries.
     pub fn by_score(scores: &[f64], included: &[bool], sure: usize) -> Result<Self, ParameterError> {
         let n = scores.len();
         require(included.len() == n, "included", included.len() as f64, "as many as there are scores")?;
@@ -143,8 +150,8 @@ impl Guesses {
         Ok(Self { canaries: n as u64, made: 2 * sure as u64, right: (out + inside) as u64 })
     }
 
-    /// How likely it is, at most, that an (ε, δ)-private run lets so many guesses be right (Steinke,
-    /// Nasr and Jagielski 2023, theorem 5.2, as in their reference code).
+    /// Returns an upper bound on the probability of this many correct guesses under (ε, δ)-DP (Steinke, Nasr
+    /// and Jagielski 2023, theorem 5.2, as in their reference code).
     pub fn p_value(self, epsilon: f64, delta: f64) -> f64 {
         let q = 1.0 / (1.0 + (-epsilon).exp());
         let r = self.made;
@@ -161,10 +168,10 @@ impl Guesses {
         (tail + 2.0 * alpha * delta * self.canaries as f64).min(1.0)
     }
 
-    /// The largest ε that the guesses refute with this confidence.
+    /// Returns the largest ε that the guesses refute with the given confidence.
     ///
     /// # Errors
-    /// If more were right than made, more made than there are canaries, or δ is not in [0, 1).
+    /// Fails unless `right ≤ made ≤ canaries` and δ is in [0, 1).
     pub fn epsilon(self, delta: f64, confidence: Probability) -> Result<f64, ParameterError> {
         require((0.0..1.0).contains(&delta), "delta", delta, "a number from 0 to below 1")?;
         let ordered = self.right <= self.made && self.made <= self.canaries;
@@ -173,11 +180,11 @@ impl Guesses {
         Ok(bisect(0.0, 60.0, 100, |epsilon| self.p_value(epsilon, delta) < fail).0)
     }
 
-    /// The largest μ of Gaussian differential privacy that the guesses refute with this confidence
-    /// (Mahloujifar, Melis and Chaudhuri 2024, "Auditing f-differential privacy in one run").
+    /// Returns the largest μ of Gaussian differential privacy that the guesses refute with the given
+    /// confidence (Mahloujifar, Melis and Chaudhuri 2024, "Auditing f-differential privacy in one run").
     ///
     /// # Errors
-    /// If more were right than made, or more made than there are canaries.
+    /// Fails unless `right ≤ made ≤ canaries`.
     pub fn mu(self, confidence: Probability) -> Result<f64, ParameterError> {
         let ordered = self.right <= self.made && self.made <= self.canaries;
         require(ordered, "right", self.right as f64, "right ≤ made ≤ canaries")?;
@@ -188,11 +195,15 @@ impl Guesses {
         Ok(bisect(0.0, 60.0, 60, |mu| self.impossible(mu, fail)).0)
     }
 
-    /// Whether so many right guesses cannot have had the probability `fail` under μ-GDP. With `p_k` the
-    /// probability of k right guesses, `r_i = Σ_{k ≥ i} k p_k / m` is that of a canary to be guessed right among
-    /// at least i right ones, and `h_i = Σ_{k ≥ i} (made − k) p_k / m` that of being guessed wrong among as many.
-    /// To throw a canary's coin again makes a right guess wrong and takes one from the right ones, so that
-    /// `h_i ≥ Φ(Φ⁻¹(r_{i+1}) − μ)`; and all of `r_0 + h_0` is `made / m`.
+    /// Returns whether μ-GDP rules out that this many correct guesses have probability `fail`.
+    ///
+    /// Let `p_k` be the probability of k correct guesses among m canaries. Then `r_i = Σ_{k ≥ i} k p_k / m`
+    /// is the probability that a given canary is guessed correctly and at least i guesses are correct.
+    /// Likewise, `h_i = Σ_{k ≥ i} (made − k) p_k / m` is the probability that it is guessed wrongly and at
+    /// least i are correct.
+    ///
+    /// Flipping a canary's membership turns a correct guess into a wrong one, so `h_i ≥ Φ(Φ⁻¹(r_{i+1}) − μ)`.
+    /// The recursion must end with `r_0 + h_0 = made / m`, so a larger sum is a contradiction.
     fn impossible(self, mu: f64, fail: f64) -> bool {
         let m = self.canaries as f64;
         let made = self.made as f64;
@@ -212,7 +223,7 @@ impl Guesses {
     }
 }
 
-/// Whether a claim of μ-GDP survives what was distinguished.
+/// Returns whether the audit result refutes a claim of μ-GDP.
 pub fn refutes(found: Distinguished, claimed: Mu) -> bool {
     found.mu > claimed.get()
 }
@@ -243,8 +254,8 @@ mod tests {
         assert!((clopper_pearson(0, 10, 0.05).1 - (1.0 - 0.05_f64.powf(0.1))).abs() < 1e-12);
     }
 
-    /// Scores of runs of the real mechanism: clip, sum on the grid, exact noise. The canary's update has
-    /// three times the norm, so that clipping matters.
+    /// Returns scores from runs of the real mechanism: clipping, summing on the grid and adding exact noise.
+    /// The canary's update is three times the clipping norm, so clipping matters.
     fn scores(canary: bool, noise_scale: f64, clips: bool, runs: u64) -> Vec<f64> {
         let (norm, length) = (ClipNorm::new(1.0).unwrap(), 4);
         let grid = Grid::new(norm, NonZeroU64::new(length).unwrap()).unwrap();
@@ -284,7 +295,7 @@ mod tests {
         };
         let sound = ask(1.0, true);
         assert!(!refutes(sound, claimed) && sound.epsilon <= epsilon, "{sound:?}");
-        // Not because it sees nothing.
+        // The sound mechanism must not pass merely because the audit has no power.
         assert!(sound.mu > 0.8, "{sound:?}");
         let halved = ask(0.5, true);
         assert!(refutes(halved, claimed) && halved.mu > 1.7, "{halved:?}");
@@ -298,7 +309,7 @@ mod tests {
         let guesses = |canaries, made, right| Guesses { canaries, made, right };
         let p = guesses(100, 100, 100).p_value(0.0, 0.0);
         assert!((p / 0.5_f64.powi(100) - 1.0).abs() < 1e-10, "{p}");
-        // Without δ it is the binomial tail: all of r right at ε means q^r.
+        // With δ = 0 this is the binomial tail: all r guesses are correct with probability q^r.
         let epsilon = guesses(1000, 100, 100).epsilon(0.0, sure(0.95)).unwrap();
         let q = 0.05_f64.powf(0.01);
         assert!((epsilon - (q / (1.0 - q)).ln()).abs() < 1e-9, "{epsilon}");
@@ -306,7 +317,8 @@ mod tests {
         assert!(less < epsilon && less > 0.9 * epsilon, "{less} {epsilon}");
         assert_eq!(guesses(1000, 100, 50).epsilon(1e-5, sure(0.95)).unwrap(), 0.0);
         assert!(guesses(10, 11, 5).epsilon(0.0, sure(0.95)).is_err());
-        // The recursion for μ, written down again in Python with its own normal law.
+        // Expected values come from a separate Python implementation of the recursion, with its own normal
+        // CDF.
         for (made, canaries, right, want) in [
             (200, 1000, 200, 1.536_398_020),
             (200, 1000, 190, 0.908_053_830),
@@ -321,7 +333,7 @@ mod tests {
 
     #[test]
     fn canaries_in_one_noisy_sum_show_what_noise_there_was() {
-        // Each canary in a coordinate of its own, with noise σ: the scores are the coordinates.
+        // Each canary has its own coordinate with noise σ, and that coordinate is its score.
         let count = 2000;
         let mut coin = Key::new([3; 32]).release(0).stream(0, 0);
         let included: Vec<bool> = (0..count).map(|_| coin.next_u64() & 1 == 1).collect();

@@ -1,28 +1,27 @@
-//! The bound on what one contribution can change: L2 clipping of a flat vector.
+//! L2 clipping of a flat vector, which bounds the sensitivity of one contribution.
 //!
-//! `x · min(1, C / ‖x‖)` in floating point may come out a little longer than C, and sensitivity is
-//! then not what the accountant was told. Here the result is never longer than C: the target is
-//! `C (1 − 2⁻²³)`, and rounding each product to `f32` lengthens a vector by a factor of at most
-//! `1 + 2⁻²⁴`, the error of the norm (f64 sums in 8 lanes, up to 2³⁰ elements) by at most `1 + 2⁻²⁶`.
+//! In floating point, `x · min(1, C / ‖x‖)` can be slightly longer than C, which would break the sensitivity
+//! that the accountant assumes. This module targets `C (1 − 2⁻²³)`, so the result never exceeds C. Rounding
+//! each product to `f32` lengthens a vector by a factor of at most `1 + 2⁻²⁴`, and the error of the norm (f64
+//! sums in 8 lanes, up to 2³⁰ elements) by at most `1 + 2⁻²⁶`.
 //!
-//! This is the guard on a whole update; the clip of a local step, which is an optimiser's matter,
-//! is `algorithms::local`.
+//! This clipping applies to a whole update. Gradient clipping during local steps is in `algorithms::local`.
 
 use crate::ClipNorm;
 
 const LANES: usize = 8;
 const SLACK: f64 = 1.0 - 1.0 / 8_388_608.0;
 
-/// The vector has no norm; it was left as it is.
+/// The vector contains NaN or infinity, so it was left unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("element {index} is not finite, so that the vector cannot be clipped")]
 pub struct NotFinite {
-    /// Position of the first such element.
+    /// Index of the first non-finite element.
     pub index: usize,
 }
 
-/// Shortens `x` to an L2 norm of at most `bound`, in place, and returns the factor in (0, 1] that it
-/// was multiplied by; 1 means that it was not touched.
+/// Clips `x` in place to an L2 norm of at most `bound`. Returns the scale factor in (0, 1], where 1 means
+/// unchanged.
 pub fn clip(x: &mut [f32], bound: ClipNorm) -> Result<f64, NotFinite> {
     if let Some(index) = x.iter().position(|x| !x.is_finite()) {
         return Err(NotFinite { index });
@@ -39,7 +38,7 @@ pub fn clip(x: &mut [f32], bound: ClipNorm) -> Result<f64, NotFinite> {
     Ok(factor)
 }
 
-/// L2 norm, summed in `f64` in an order that depends on the length alone.
+/// Returns the L2 norm, summed in `f64` in an order that depends only on the length.
 pub(crate) fn l2_norm(x: &[f32]) -> f64 {
     let mut lanes = [0.0_f64; LANES];
     for block in x.chunks(LANES) {
@@ -105,7 +104,7 @@ mod tests {
             prop_assert!(l2_norm(&clipped) <= norm);
             prop_assert!(factor > 0.0 && factor <= 1.0);
             prop_assert!(factor < 1.0 || clipped == x);
-            // No shorter than need be.
+            // The vector is not shortened more than necessary.
             prop_assert!(l2_norm(&clipped) >= (norm.min(l2_norm(&x))) * (1.0 - 1e-6));
         }
     }

@@ -1,9 +1,9 @@
-//! Rényi divergences of a Gaussian mechanism on a sample of fixed size, for one replaced unit (Wang,
+//! Rényi divergences of a Gaussian mechanism with fixed-size sampling under replace-one adjacency (Wang,
 //! Balle and Kasiviswanathan 2019, theorem 27).
 //!
-//! The theorem's forward differences are the central moments `E_Q[(dP/dQ − 1)^l]`. Summed as
-//! differences they cancel to nothing; for an even `l`, and no other is used, the integrand is
-//! positive.
+//! The theorem's forward differences equal the central moments `E_Q[(dP/dQ − 1)^l]`. Summing the differences
+//! would cancel catastrophically, so the moments are integrated instead. Only even `l` is needed, for which
+//! the integrand is positive.
 
 use crate::{
     Adjacency, Event, Mechanism, NoiseMultiplier, Sampling,
@@ -11,10 +11,11 @@ use crate::{
     numeric::special::{ln_binomial, ln_sum_exp},
 };
 
-/// Orders above use the simpler branch of each term only.
+/// Orders above this use only the simpler bound for each term.
 const MOST_EXACT: u32 = 256;
 
-/// `ln A_α` as a function of α, for the sampling rate and the noise over the norm of a replacement.
+/// Returns `ln A_α` as a function of α. `noise` is the standard deviation divided by the replace-one
+/// sensitivity.
 pub(crate) fn ln_moments(rate: f64, noise: f64) -> Box<dyn Fn(u32) -> f64> {
     let central = central_moments(noise);
     Box::new(move |order| {
@@ -46,9 +47,9 @@ fn ln_exp_m1(x: f64) -> f64 {
     if x > 30.0 { x } else { x.exp_m1().ln() }
 }
 
-/// `ln E_Q[(dP/dQ − 1)^{2k}]` at index `k`.
+/// Returns a vector whose element `k` is `ln E_Q[(dP/dQ − 1)^{2k}]`.
 fn central_moments(noise: f64) -> Vec<f64> {
-    // Outside the bounds of a multiplier the branch without these moments is used.
+    // If `noise` is not a valid multiplier, infinite moments make the caller use the simpler bound.
     let Ok(noise_multiplier) = NoiseMultiplier::new(noise) else {
         return vec![f64::INFINITY; MOST_EXACT as usize + 1];
     };

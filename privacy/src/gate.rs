@@ -1,4 +1,5 @@
-//! Whether the next release may happen: asked at submission and again before every release.
+//! Enforcement of the privacy budget. The gate is checked when a run is submitted and again before every
+//! release.
 
 use std::num::NonZeroU64;
 
@@ -14,34 +15,34 @@ use crate::{
     parameters::Short,
 };
 
-/// How the cost of what was released is summed up for the decision.
+/// How the costs of releases are composed when the budget is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Rule {
-    /// The events were fixed before the run: by one accountant, or by the least ε of all.
+    /// Composition for a schedule of events that was fixed before the run.
     Schedule {
-        /// The accountant; the best one if there is none.
+        /// The accountant to use. By default, the one that gives the smallest ε.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         accountant: Option<Accountant>,
     },
-    /// Events may be chosen after seeing what was released: by a sum that was bounded before the run.
+    /// A privacy filter, which remains valid if events are chosen adaptively from earlier releases.
     Filter {
-        /// Measure that is summed. Must not change during a run.
+        /// The cost measure that the filter sums. It must not change during a run.
         measure: Measure,
     },
 }
 
-/// A budget and how it is watched.
+/// A privacy budget and the composition rule that enforces it.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Gate {
     /// Budget that must not be exceeded.
     pub budget: Budget,
-    /// Rule by which the cost is summed up.
+    /// How the costs of releases are composed.
     pub rule: Rule,
 }
 
-/// Why a release must not happen.
+/// Why a release is not allowed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum GateError {
     /// The budget would be exceeded.
@@ -50,26 +51,26 @@ pub enum GateError {
         Short(.after.epsilon), .budget.delta(), Short(.budget.epsilon()), .after.accountant.name()
     )]
     Exceeded {
-        /// ε with the release.
+        /// The ε that the release would bring the ledger to.
         after: Report,
-        /// The budget.
+        /// The budget that would be exceeded.
         budget: Budget,
     },
-    /// The sum that was bounded before the run would exceed its bound.
+    /// The privacy filter rejected the release.
     #[error("{error}, which ε = {} at δ = {:e} allows", Short(.budget.epsilon()), .budget.delta())]
     Filtered {
         /// Error of the filter.
         error: FilterError,
-        /// The budget.
+        /// The budget that the filter enforces.
         budget: Budget,
     },
-    /// The event makes no sense in this ledger.
+    /// The ledger does not support the event.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
 }
 
 impl Gate {
-    /// ε of what a ledger holds, as this gate counts it; infinite where its accountant makes no statement.
+    /// Returns the ledger's ε under this gate's rule. It is infinite if the accountant cannot give a bound.
     pub fn epsilon(&self, ledger: &Ledger) -> Report {
         let delta = self.budget.delta();
         match self.rule {
@@ -87,10 +88,10 @@ impl Gate {
         }
     }
 
-    /// ε after the event, if it may happen.
+    /// Checks that `event` fits the budget, and returns the ε after it.
     ///
     /// # Errors
-    /// If it may not, with the ε that it would bring.
+    /// Fails if the ledger does not support the event or the budget would be exceeded.
     pub fn admit(&self, ledger: &Ledger, event: &Event) -> Result<Report, GateError> {
         let mut next = ledger.clone();
         next.record(event.clone())?;
@@ -103,19 +104,19 @@ impl Gate {
                 .map_err(|error| GateError::Filtered { error, budget })?;
             return Ok(after);
         }
-        // An ε that is no number must not pass.
+        // Written this way round so that a NaN ε is rejected.
         if after.epsilon <= budget.epsilon() { Ok(after) } else { Err(GateError::Exceeded { after, budget }) }
     }
 
-    /// Whether the event must not happen.
+    /// Returns whether the gate would reject `event`.
     pub fn would_exceed(&self, ledger: &Ledger, event: &Event) -> bool {
         self.admit(ledger, event).is_err()
     }
 
-    /// The largest number of applications of the event that fits; 0 if not even one does.
+    /// Returns how many more times `event` fits the budget, which may be 0.
     ///
     /// # Errors
-    /// If the event makes no sense in the ledger.
+    /// Fails if the ledger does not support the event.
     pub fn rounds(&self, ledger: &Ledger, event: &Event) -> Result<u64, GateError> {
         if let Rule::Schedule { accountant } = self.rule {
             return match calibrate::rounds(ledger, event, self.budget, accountant) {
@@ -185,7 +186,7 @@ mod tests {
             let message = gate.admit(&ledger, &round()).unwrap_err().to_string();
             assert!(message.contains("above") && message.contains("1e-5"), "{message}");
         }
-        // The filter pays for being valid under adaptive choice, and for having one order.
+        // The filter allows fewer rounds, because it uses a single order and is valid under adaptive choice.
         assert!(most[0] > most[1] && most[1] >= most[2] && most[2] > 100, "{most:?}");
     }
 

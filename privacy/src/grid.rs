@@ -1,9 +1,9 @@
-//! Contributions as integers: the grid on which sums are exact and the bound on one contribution is an
-//! integer, not a float that rounding may exceed.
+//! The quantisation grid that turns contributions into integers. Sums on the grid are exact, and the norm
+//! bound is checked in integers, so rounding cannot exceed it.
 //!
-//! The grid's quantum is a power of two and a contribution has at most 2^23 quanta in each element, so
-//! that a contribution on the grid is exact as `f32` too: it needs no format of its own on the wire, and
-//! whoever receives it can check that it is on the grid and within the bound.
+//! The grid step, or *quantum*, is a power of two, and each element has at most 2^23 quanta. A quantised
+//! contribution is therefore exactly representable in `f32` and needs no special wire format. The receiver
+//! can check that it is on the grid and within the bound.
 
 use std::num::NonZeroU64;
 
@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 use crate::{ClipNorm, NoiseMultiplier, NotFinite, ParameterError, parameters::require};
 use simd::vectorised;
 
-/// Quanta in the norm of a contribution: at least 2^16.
+/// The clipping norm spans at least 2^16 quanta.
 const LEAST_BITS: i32 = 16;
-/// An element has fewer quanta than the significand of `f32` holds.
+/// Elements stay below 2^23 quanta, so they fit the significand of an `f32`.
 const MOST_BITS: i32 = 23;
 
-/// The grid of a run.
+/// The quantisation grid and norm bound of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawGrid")]
 pub struct Grid {
-    /// log2 of the quantum.
+    /// Base-2 logarithm of the quantum.
     exponent: i32,
     /// Largest L2 norm of a contribution, in quanta.
     sensitivity: NonZeroU64,
@@ -50,30 +50,30 @@ impl TryFrom<RawGrid> for Grid {
     }
 }
 
-/// Why a contribution is not one.
+/// Why a vector is not a valid quantised contribution.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum OffGrid {
-    /// The vector has no norm.
+    /// An element is NaN or infinite.
     #[error(transparent)]
     NotFinite(#[from] NotFinite),
-    /// An element is between two points of the grid, or far outside.
+    /// An element is not a multiple of the quantum, or exceeds the norm bound by itself.
     #[error(
         "element {index} is {value}, expected a multiple of the grid's quantum 2^{exponent} within the norm"
     )]
     Between {
-        /// Position of the element.
+        /// Index of the element.
         index: usize,
         /// Value of the element.
         value: f32,
-        /// log2 of the quantum.
+        /// Base-2 logarithm of the quantum.
         exponent: i32,
     },
-    /// The vector is longer than the bound.
+    /// The vector's L2 norm exceeds the bound.
     #[error("the squared norm is {square} quanta, expected at most {most}")]
     TooLong {
         /// Sum of squared elements, in squared quanta.
         square: u128,
-        /// The bound, squared.
+        /// The square of the bound, in squared quanta.
         most: u128,
     },
 }
@@ -83,12 +83,13 @@ fn exp2(exponent: i32) -> f64 {
 }
 
 impl Grid {
-    /// A grid for contributions of at most `norm` with `dimensions` elements: fine enough that rounding
-    /// moves an element by a small part of what it is when all elements are alike (a norm of at least
-    /// `16·√dimensions` quanta, as far as `f32` allows).
+    /// Creates a grid for contributions with `dimensions` elements and an L2 norm of at most `norm`.
+    ///
+    /// The norm spans at least `16·√dimensions` quanta, as far as `f32` allows. Rounding errors are then
+    /// small even if the norm is spread evenly over all elements.
     ///
     /// # Errors
-    /// If no quantum fits the norm, which the bounds of [`ClipNorm`] exclude.
+    /// Fails if no quantum fits the norm, which cannot happen within the bounds of [`ClipNorm`].
     pub fn new(norm: ClipNorm, dimensions: NonZeroU64) -> Result<Self, ParameterError> {
         let spread = 16.0 * (dimensions.get() as f64).sqrt();
         let bits = (spread.log2().ceil() as i32).clamp(LEAST_BITS, MOST_BITS - 1);
@@ -103,42 +104,42 @@ impl Grid {
         Ok(Self { exponent, sensitivity })
     }
 
-    /// The value of one quantum: a power of two.
+    /// Returns the grid step, a power of two.
     pub fn quantum(self) -> f64 {
         exp2(self.exponent)
     }
 
-    /// log2 of the quantum.
+    /// Returns the base-2 logarithm of the quantum.
     pub fn exponent(self) -> i32 {
         self.exponent
     }
 
-    /// The largest L2 norm of a contribution in quanta: the exact sensitivity of an integer sum when one
-    /// contribution is added, removed or replaced by zero.
+    /// Returns the maximum L2 norm of a contribution, in quanta. This is the exact sensitivity of the integer
+    /// sum when one contribution is added, removed or zeroed.
     pub fn sensitivity(self) -> NonZeroU64 {
         self.sensitivity
     }
 
-    /// The norm that contributions are clipped to: not above what the grid was made for.
+    /// Returns the effective clipping norm, which never exceeds the norm that the grid was created for.
     pub fn norm(self) -> f64 {
         self.sensitivity.get() as f64 * self.quantum()
     }
 
-    /// The least whole variance, in squared quanta, of noise with at least this multiplier.
+    /// Returns the smallest integer variance, in squared quanta, that achieves the noise multiplier.
     ///
     /// # Errors
-    /// If it is above 2^60, the sampler's bound.
+    /// Fails if the variance exceeds the sampler's limit of 2^60.
     pub fn variance(self, noise: NoiseMultiplier) -> Result<NonZeroU64, ParameterError> {
         whole_variance(noise.get() * self.sensitivity.get() as f64, noise)
     }
 
-    /// Variance for a sum that was added up in floating point and rounded to the grid afterwards:
-    /// rounding `dimensions` elements moves two neighbouring sums apart by up to `√dimensions` quanta,
-    /// and `slack` is the further distance, relative to the norm, that the float sum itself may be off
-    /// (see [`float_slack`]).
+    /// Returns the noise variance for a sum that was computed in floating point and then rounded to the grid.
+    ///
+    /// Rounding `dimensions` elements increases the sensitivity by up to `√dimensions` quanta. `slack` is the
+    /// error of the floating-point sum itself, relative to the norm (see [`float_slack`]).
     ///
     /// # Errors
-    /// As [`Self::variance`].
+    /// Fails in the same case as [`Self::variance`].
     pub fn loose_variance(
         self,
         noise: NoiseMultiplier,
@@ -149,20 +150,21 @@ impl Grid {
         whole_variance(noise.get() * (exact + (dimensions.get() as f64).sqrt()), noise)
     }
 
-    /// Shortens the vector whose parts these are to the bound, snaps it to the grid in place and returns
-    /// the factor in (0, 1] that it was multiplied by before it was rounded. All that one client uploads
-    /// belongs into one call: what is clipped apart must be paid for apart.
+    /// Clips the concatenation of `parts` to the norm bound and rounds it to the grid, in place. Returns the
+    /// scale factor in (0, 1] that was applied before rounding.
     ///
-    /// The norm of the result is compared in integers: no rounding can let it exceed the bound.
+    /// Pass everything that one client uploads in a single call, because vectors that are clipped separately
+    /// must be accounted for separately. The result's norm is checked in integers, so it never exceeds the
+    /// bound.
     ///
     /// # Errors
-    /// If an element is not finite; then nothing was changed.
+    /// Fails, changing nothing, if an element is not finite.
     pub fn clip(self, parts: &mut [&mut [f32]]) -> Result<f64, NotFinite> {
         self.clip_to(self.sensitivity, parts)
     }
 
-    /// The bound, in quanta, on each of so many groups of elements that are clipped apart, such that all
-    /// together keep to the norm: `norm / √groups`.
+    /// Returns the bound in quanta for each of `groups` separately clipped groups of elements. It is `norm /
+    /// √groups`, so that their concatenation stays within the norm.
     pub fn share(self, groups: NonZeroU64) -> NonZeroU64 {
         let square = u128::from(self.sensitivity.get()).pow(2);
         let mut share = (self.sensitivity.get() as f64 / (groups.get() as f64).sqrt()) as u64;
@@ -172,10 +174,10 @@ impl Grid {
         NonZeroU64::new(share).unwrap_or(NonZeroU64::MIN)
     }
 
-    /// Shortens and snaps a vector like [`Self::clip`], but to a norm of so many quanta.
+    /// Clips and rounds a vector like [`Self::clip`], but to a norm of `quanta`.
     ///
     /// # Errors
-    /// If an element is not finite; then nothing was changed.
+    /// Fails, changing nothing, if an element is not finite.
     pub fn clip_to(self, quanta: NonZeroU64, parts: &mut [&mut [f32]]) -> Result<f64, NotFinite> {
         let bound = quanta.get() as f64 * self.quantum();
         let mut before = 0;
@@ -186,7 +188,7 @@ impl Grid {
             before += part.len();
         }
         let norm = parts.iter().map(|part| crate::clip::l2_norm(part).powi(2)).sum::<f64>().sqrt();
-        // A float's error must not make the first try too long for sure.
+        // Aim slightly below the bound, so that floating-point error alone does not fail the first attempt.
         let mut factor = (bound * (1.0 - 1.0 / 1_048_576.0) / norm).min(1.0);
         let most = u128::from(quanta.get()).pow(2);
         let mut step = 1.0 / 65_536.0;
@@ -200,13 +202,13 @@ impl Grid {
         Ok(factor)
     }
 
-    /// Adds a clipped vector to a sum of quanta.
+    /// Adds a clipped vector to `sum`, which is in quanta.
     ///
     /// # Errors
-    /// If it is not on the grid or too long; then nothing was added.
+    /// Fails, adding nothing, if the vector is off the grid or exceeds the norm bound.
     ///
     /// # Panics
-    /// If the lengths differ.
+    /// Panics if the lengths differ.
     pub fn add(self, sum: &mut [i64], x: &[f32]) -> Result<(), OffGrid> {
         assert_eq!(sum.len(), x.len(), "grid: lengths differ");
         self.check(&[x])?;
@@ -216,10 +218,10 @@ impl Grid {
         Ok(())
     }
 
-    /// Whether a vector, given in parts, is on the grid and within the bound.
+    /// Checks that the concatenation of `parts` is on the grid and within the norm bound.
     ///
     /// # Errors
-    /// If it is not.
+    /// Reports the first invalid element, or the excessive norm.
     pub fn check(self, parts: &[&[f32]]) -> Result<(), OffGrid> {
         let inverse = exp2(-self.exponent);
         let exponent = self.exponent;
@@ -243,10 +245,10 @@ impl Grid {
         if square > most { Err(OffGrid::TooLong { square, most }) } else { Ok(()) }
     }
 
-    /// A float sum, rounded to quanta.
+    /// Rounds a floating-point sum to quanta.
     ///
     /// # Errors
-    /// If an element is not finite or above 2^60 quanta.
+    /// Fails if an element is not finite or exceeds 2^60 quanta.
     pub fn round_sum(self, sum: &[f32]) -> Result<Vec<i64>, NotFinite> {
         let inverse = exp2(-self.exponent);
         let one = |(index, x): (usize, &f32)| {
@@ -256,11 +258,10 @@ impl Grid {
         sum.iter().enumerate().map(one).collect()
     }
 
-    /// Rounds a sum in floating point to quanta: what is in `before`, if there is any, and `last`. Above
-    /// 2^50 quanta it stays there.
+    /// Rounds the element-wise sum of `last` and the optional `before` to quanta, saturating at ±2^50.
     ///
     /// # Panics
-    /// If the lengths differ.
+    /// Panics if the lengths differ.
     pub fn round_sums(self, before: Option<&[f64]>, last: &[f32], quanta: &mut [i64]) {
         let inverse = exp2(-self.exponent);
         assert_eq!(last.len(), quanta.len(), "grid: lengths differ");
@@ -274,10 +275,10 @@ impl Grid {
         }
     }
 
-    /// Rounds sums like [`Self::round_sums`], then adds noise and gives the [`Self::values`].
+    /// Rounds sums like [`Self::round_sums`], adds `noise`, and converts the result like [`Self::values`].
     ///
     /// # Panics
-    /// If the lengths differ; there may be more noise.
+    /// Panics if the lengths differ, except that `noise` may be longer.
     pub fn add_noise_to_sums(
         self,
         before: Option<&[f64]>,
@@ -308,7 +309,7 @@ impl Grid {
         }
     }
 
-    /// Quanta below 2^51, in units of `unit`.
+    /// Converts quanta to floats by multiplying with `unit`. Magnitudes must be below 2^51.
     pub fn values(quanta: &[i64], unit: f64, values: &mut [f32]) {
         let value = |q: i64| f64::from_bits(MAGIC.to_bits().wrapping_add(q as u64)) - MAGIC;
         values.iter_mut().zip(quanta).for_each(|(x, q)| *x = (value(*q) * unit) as f32);
@@ -319,7 +320,7 @@ impl Grid {
     }
 
     fn square(self, part: &[f32], factor: f64) -> u128 {
-        // Blocks of 2^16 squares below 2^46 fit into 64 bits.
+        // A sum of 2^16 squares, each at most 2^46, fits in 64 bits.
         let block = |block: &[f32]| {
             block
                 .iter()
@@ -330,8 +331,8 @@ impl Grid {
     }
 }
 
-/// From here on the last bit of an `f64` is worth 1, so that adding it rounds, to even on a tie. There are
-/// vectors for that on every machine, and for conversions on few.
+/// At this magnitude the last bit of an `f64` is worth 1, so adding it rounds to the nearest integer, with
+/// ties to even. Every processor can vectorise that addition, but few can vectorise the conversion to `i64`.
 const MAGIC: f64 = 1.5 * 4_503_599_627_370_496.0;
 
 fn nearest(x: f64) -> i64 {
@@ -339,23 +340,23 @@ fn nearest(x: f64) -> i64 {
     (bounded + MAGIC).to_bits().wrapping_sub(MAGIC.to_bits()) as i64
 }
 
-/// Sums, rounded to quanta, with noise, in units of `unit`.
+/// Rounds `sums` to quanta, adds `noise`, and scales the result by `unit`.
 #[inline(always)]
 #[allow(clippy::inline_always, reason = "a loop is compiled for a machine only with all that it calls")]
 #[allow(clippy::manual_clamp, reason = "what is not a number becomes one")]
 fn noised(values: &mut [f32], sums: impl Iterator<Item = f64>, noise: &[i32], scales: [f64; 2]) {
     const MOST: f64 = (1_u64 << 50) as f64;
-    // Out of their memory, which a store might change.
+    // Copy the scales into locals, so that the compiler need not reload them after each store.
     let [inverse, unit] = scales;
     for ((value, sum), noise) in values.iter_mut().zip(sums).zip(noise) {
-        // Whole numbers both, and their sum is below 2^51.
+        // Both terms are integers and their sum is below 2^51, so the addition is exact.
         let quanta = (sum * inverse).max(-MOST).min(MOST) + MAGIC - MAGIC;
         *value = ((quanta + f64::from(*noise)) * unit) as f32;
     }
 }
 
 fn whole_variance(deviation: f64, noise: NoiseMultiplier) -> Result<NonZeroU64, ParameterError> {
-    // Enlarged by more than the rounding of the product.
+    // Inflate by more than the rounding error of the product.
     let variance = (deviation * deviation * (1.0 + 1e-15)).ceil().max(1.0);
     require(
         variance <= exp2(60),
@@ -366,18 +367,19 @@ fn whole_variance(deviation: f64, noise: NoiseMultiplier) -> Result<NonZeroU64, 
     Ok(NonZeroU64::new(variance as u64).unwrap_or(NonZeroU64::MIN))
 }
 
-/// By how much, relative to the norm of one term, a sum of `terms` vectors of at most that norm may be
-/// off in `f32`, doubled for the difference of two such sums: `2·n·γ_n` with `γ_n = nu/(1 − nu)` and
-/// `u = 2⁻²⁴`, whatever the order of summation (Higham 2002, section 4.2).
+/// Bounds the rounding error in the difference of two `f32` sums of `terms` vectors, relative to the norm
+/// bound of one vector.
 ///
-/// Terms that are scaled by a rounded factor first are covered with two units of `terms` more.
+/// The bound is `2·n·γ_n` with `γ_n = nu/(1 − nu)` and `u = 2⁻²⁴`, for any summation order (Higham 2002,
+/// section 4.2). Using n = `terms` + 2 also covers terms that are first scaled by a rounded factor.
 pub fn float_slack(terms: u64) -> f64 {
     let n = terms as f64 + 2.0;
     let gamma = n * exp2(-24) / (1.0 - (n * exp2(-24)).min(0.5));
     2.0 * n * gamma
 }
 
-/// [`float_slack`] for sums of at most `group` terms in `f32` that are added up in `f64`: `2·n·γ_group`.
+/// Like [`float_slack`], but for `f32` sums of at most `group` terms that are then added in `f64`:
+/// `2·n·γ_group`.
 pub fn grouped_float_slack(terms: u64, group: u64) -> f64 {
     let unit = group as f64 + 2.0;
     let gamma = unit * exp2(-24) / (1.0 - (unit * exp2(-24)).min(0.5));
@@ -505,11 +507,12 @@ mod tests {
             let square: u128 = sum.iter().map(|q| u128::from(q.unsigned_abs()).pow(2)).sum();
             prop_assert!(square <= u128::from(grid.sensitivity().get()).pow(2));
             prop_assert!(factor > 0.0 && factor <= 1.0);
-            // Near the original, times the factor.
+            // Each element is within half a quantum of the scaled original.
             for (x, y) in x.iter().zip(&clipped) {
                 prop_assert!((f64::from(*x) * factor - f64::from(*y)).abs() <= 0.5001 * grid.quantum());
             }
-            // And no shorter than need be.
+            // The per-group bound is as large as possible, and the vector is not shortened more than
+            // necessary.
             let share = grid.share(NonZeroU64::new(7).unwrap()).get();
             let square = u128::from(grid.sensitivity().get()).pow(2);
             prop_assert!(7 * u128::from(share).pow(2) <= square && 7 * u128::from(share + 1).pow(2) > square);

@@ -1,8 +1,8 @@
-//! A ledger as lines of JSON: append-only, one entry a line, so that it can be written durably before
-//! the release that it pays for, and read by anyone.
+//! The ledger's append-only JSON Lines format. Each entry is written durably before the release that it
+//! accounts for, and any tool can read it.
 //!
-//! The first line opens the ledger of a data set; each later one is a release or, on an operator's
-//! word, a reset. A reset keeps what was before it: the lines stay, and [`Journal::resets`] tells.
+//! The first line opens the ledger of a dataset. Each later line records a release or a reset by an operator.
+//! A reset does not delete earlier lines, and [`Journal::resets`] counts the resets.
 
 use std::num::NonZeroU64;
 
@@ -13,42 +13,42 @@ use crate::{Adjacency, Event, Ledger, LedgerError, Unit};
 /// Version of the format.
 const VERSION: u32 = 1;
 
-/// One line.
+/// One line of the journal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Entry {
-    /// The first line.
+    /// The header, which is always the first line.
     Opened {
         /// Version of the format: 1.
         version: u32,
-        /// Name of the data set whose privacy is counted.
+        /// Name of the dataset whose privacy loss is tracked.
         dataset: String,
-        /// Unit of privacy.
+        /// Whether the guarantee protects a record or a client.
         unit: Unit,
-        /// Change to the data that must not be noticed.
+        /// Definition of neighbouring datasets.
         adjacency: Adjacency,
     },
-    /// A release that may have happened.
+    /// A release that was charged to the budget. It is recorded in advance, so it may not have happened.
     Released {
         /// Name of the run.
         run: String,
-        /// Round of the run, from 1; 0 for what a run pays before its first round.
+        /// Round number, counted from 1. Round 0 is a charge made before the first round.
         round: u64,
-        /// Event that was released.
+        /// The mechanism and sampling of the release.
         event: Event,
-        /// BLAKE3 of the release, in the ledger of a worker: the same round may be tried again with another
-        /// one, which costs again.
+        /// BLAKE3 digest of the release, in a worker's ledger. Retrying a round with a different release is
+        /// charged again.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         digest: Option<String>,
     },
-    /// An operator declared that what was released before does not count any more.
+    /// An operator declared that earlier releases no longer count against the budget.
     Reset {
-        /// Reason, in the operator's words.
+        /// The reason that the operator gave.
         reason: String,
     },
 }
 
-/// The lines of one data set, read.
+/// The parsed privacy journal of one dataset.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Journal {
     dataset: String,
@@ -57,10 +57,10 @@ pub struct Journal {
     resets: u64,
 }
 
-/// Why lines are no journal.
+/// Why a journal could not be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// A line is not an entry.
+    /// A line is not a valid entry.
     #[error("line {line}: {error}")]
     Line {
         /// Number of the line, from 1.
@@ -68,15 +68,15 @@ pub enum JournalError {
         /// Error of the JSON parser.
         error: serde_json::Error,
     },
-    /// An entry stands where it must not.
+    /// The header is missing, repeated or of an unsupported version.
     #[error("line {line}: {expected}")]
     Order {
         /// Number of the line, from 1.
         line: usize,
-        /// Entry that was expected.
+        /// Description of the expected entry.
         expected: &'static str,
     },
-    /// The event makes no sense in the ledger.
+    /// The ledger does not support a recorded event.
     #[error("line {line}: {error}")]
     Event {
         /// Number of the line, from 1.
@@ -87,7 +87,7 @@ pub enum JournalError {
 }
 
 impl Entry {
-    /// The entry as one line, with its end.
+    /// Serialises the entry as one line, including the newline.
     pub fn to_line(&self) -> String {
         let mut line = serde_json::to_string(self).expect("an entry has string keys and finite numbers");
         line.push('\n');
@@ -96,18 +96,18 @@ impl Entry {
 }
 
 impl Journal {
-    /// The journal of a data set without a release, and its first line.
+    /// Creates a journal that contains only its header.
     pub fn open(dataset: &str, unit: Unit, adjacency: Adjacency) -> Self {
         let entry = Entry::Opened { version: VERSION, dataset: dataset.to_owned(), unit, adjacency };
         let ledger = Ledger::new(unit, adjacency);
         Self { dataset: dataset.to_owned(), ledger, entries: vec![entry], resets: 0 }
     }
 
-    /// Reads lines. A last line without its end was not finished when the writer stopped: what it was to
-    /// pay for was not released, so it is left out.
+    /// Parses a journal. A final line without a newline is an interrupted write whose release never happened,
+    /// so it is ignored.
     ///
     /// # Errors
-    /// If a line is no entry, stands in the wrong place or makes no sense.
+    /// Fails if a line is malformed, is out of order or records an unsupported event.
     pub fn parse(text: &str) -> Result<Self, JournalError> {
         let mut journal: Option<Self> = None;
         let whole = text.rfind('\n').map_or("", |end| &text[..=end]);
@@ -142,16 +142,17 @@ impl Journal {
     /// Appends a release and returns its line, which must be durable before the release happens.
     ///
     /// # Errors
-    /// If the event makes no sense in this ledger.
+    /// Fails if the ledger does not support the event.
     pub fn release(&mut self, run: &str, round: u64, event: Event) -> Result<String, LedgerError> {
         self.append(Entry::Released { run: run.to_owned(), round, event, digest: None })?;
         Ok(self.last_line())
     }
 
-    /// Appends a release with this digest and returns its line; `None`: it was paid for since the last reset.
+    /// Appends a release with this digest and returns its line. Returns `None` if the same release has
+    /// already been charged since the last reset.
     ///
     /// # Errors
-    /// If the event makes no sense in this ledger.
+    /// Fails if the ledger does not support the event.
     pub fn pay_once(
         &mut self,
         run: &str,
@@ -171,7 +172,7 @@ impl Journal {
         Ok(Some(self.last_line()))
     }
 
-    /// Starts to count anew and returns the line that says so.
+    /// Resets the privacy loss to zero and returns the line that records the reset.
     pub fn reset(&mut self, reason: &str) -> String {
         let entry = Entry::Reset { reason: reason.to_owned() };
         self.append(entry).expect("a reset is always in place");
@@ -195,66 +196,67 @@ impl Journal {
         self.entries.last().map(Entry::to_line).unwrap_or_default()
     }
 
-    /// Why a run with another promise cannot use this ledger.
+    /// Returns the error message for a run whose privacy unit or adjacency differs from this ledger's.
     pub fn other_promise(&self) -> String {
         let unit = if self.ledger.unit() == Unit::Record { "record" } else { "client" };
         let adjacency = self.ledger.adjacency().name();
         format!(
             "the ledger of `{}` counts unit `{unit}` and adjacency `{adjacency}`; state the same in `[privacy]`: \
-             different promises cannot be added up",
+             different guarantees cannot be added up",
             self.dataset
         )
     }
 
-    /// Name of the data set.
+    /// Returns the name of the dataset.
     pub fn dataset(&self) -> &str {
         &self.dataset
     }
 
-    /// Ledger of all releases since the last reset.
+    /// Returns the ledger of all releases since the last reset.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// All entries, those before a reset too.
+    /// Returns all entries, including those before a reset.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
 
-    /// Number of resets.
+    /// Returns the number of resets.
     pub fn resets(&self) -> u64 {
         self.resets
     }
 
-    /// Whether a round of a run was paid for since the last reset: a retry of the same release is not paid
-    /// for twice, since it has the same noise.
+    /// Returns whether this round has been charged since the last reset. A retry of the same release reuses
+    /// its noise, so it is not charged twice.
     pub fn paid(&self, run: &str, round: u64) -> bool {
         self.current()
             .any(|entry| matches!(entry, Entry::Released { run: r, round: n, .. } if r == run && *n == round))
     }
 
-    /// Rounds of a run that were paid for one by one since the last reset.
+    /// Returns how many of the run's rounds have been charged individually since the last reset.
     pub fn rounds(&self, run: &str) -> u64 {
         let of = |entry: &&Entry| matches!(entry, Entry::Released { run: r, round: 1.., .. } if r == run);
         self.current().filter(of).count() as u64
     }
 
-    /// Whether anything of a run was paid for since the last reset.
+    /// Returns whether the run has been charged at all since the last reset.
     pub fn has_run(&self, run: &str) -> bool {
         self.current().any(|entry| matches!(entry, Entry::Released { run: r, .. } if r == run))
     }
 
-    /// Entries since the last reset, the last one first.
+    /// Returns the entries since the last reset, newest first.
     fn current(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().rev().take_while(|entry| !matches!(entry, Entry::Reset { .. }))
     }
 
-    /// All lines.
+    /// Serialises the whole journal.
     pub fn export(&self) -> String {
         self.entries.iter().map(Entry::to_line).collect()
     }
 
-    /// The ledger after a run whose rounds all had the same event, for the gate.
+    /// Returns a copy of the ledger with `rounds` repetitions of `event` added, for checking against the
+    /// budget.
     pub fn with(&self, event: &Event, rounds: NonZeroU64) -> Result<Ledger, LedgerError> {
         let mut ledger = self.ledger.clone();
         ledger.record(Event { count: event.count.saturating_mul(rounds), ..event.clone() })?;
@@ -289,7 +291,7 @@ mod tests {
         assert_eq!(report::epsilon(read.ledger(), 1e-5, 1), report::epsilon(journal.ledger(), 1e-5, 1));
         assert!(read.paid("a", 20) && !read.paid("a", 21) && !read.paid("b", 1));
         assert_eq!([read.rounds("a"), read.rounds("b")], [20, 0]);
-        // Every line is JSON with a sense of its own.
+        // Each line is a self-contained JSON object.
         let line = text.lines().nth(1).unwrap();
         assert_eq!(
             line,

@@ -1,12 +1,19 @@
-//! Differential privacy: releases, their cost, and the noise that pays for them.
+//! Differential privacy: clipping, exact noise sampling and privacy accounting.
 //!
-//! Pure: no clock, file or thread, and all randomness comes from a key that the caller has from the
-//! operating system. Nothing here makes a run private by itself: the programs that do so record every
-//! release in a [`Ledger`] before it happens, and ask a [`Gate`] first.
+//! The crate is pure: it uses no clocks, files or threads. All randomness comes from a key that the caller
+//! obtains from the operating system. The crate does not make a run private by itself. The caller must check
+//! each release against a [`Gate`] and record it in a [`Ledger`] before it happens.
 //!
-//! Reading order: [`parameters`] (numbers that cannot be senseless), [`ledger`] (what was released),
-//! [`accountants`] (what it costs), [`spec`] (the `[privacy]` section of a run), [`grid`] and
-//! [`sampler`] (exact sums and noise), [`correlated`] (DP-FTRL), [`shares`] (noise of clients), [`audit`] (the test of it all).
+//! Suggested reading order:
+//!
+//! * [`parameters`]: validated numeric parameters.
+//! * [`ledger`]: the record of releases.
+//! * [`accountants`]: the privacy cost of a ledger.
+//! * [`spec`]: the `[privacy]` section of a run file.
+//! * [`grid`] and [`sampler`]: exact sums and exact noise.
+//! * [`correlated`]: DP-FTRL.
+//! * [`shares`]: noise that clients add jointly.
+//! * [`audit`]: empirical tests of the guarantee.
 
 pub mod accountants;
 pub mod adaptive;

@@ -1,7 +1,9 @@
-//! Small numbers that a round releases beside its model: how many took part, and their mean training loss.
+//! Differentially private metrics released with each round's model: the number of participants and their mean
+//! training loss.
 //!
-//! Each is a sum with noise of its own on integers, from the same cohort and paid for by the same event: of
-//! the round's `z⁻²` they have a share, half of it each, and the update has the rest.
+//! Each metric is an integer sum over the round's cohort with its own noise, and the round's ledger event
+//! covers both. Together they use a configured fraction of the round's `z⁻²`, split equally. The model update
+//! uses the rest.
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Told;
@@ -13,16 +15,16 @@ use serde::{Deserialize, Serialize};
 use crate::{NoiseMultiplier, ParameterError, Positive, parameters::require, sampler::Sampler};
 use rand_chacha::rand_core::Rng;
 
-/// Quanta in the largest contribution to either sum.
+/// Maximum contribution of one client to either sum, in quanta.
 const SCALE: i64 = 1 << 16;
 
-/// Settings of the released metrics: their part of the budget, and the bound of a loss.
+/// Differentially private metrics: the number of participants and the mean training loss of each round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "RawMetrics")]
 pub struct MetricsSpec {
-    /// Part of each round's `z⁻²`: above 0 and below 1.
+    /// Fraction of each round's privacy cost (`z⁻²`) that is spent on the metrics: above 0 and below 1.
     budget_share: f64,
-    /// A client's training loss counts as at most this.
+    /// Upper limit to which each client's training loss is clipped, above 0.
     loss_bound: Positive,
 }
 
@@ -51,28 +53,28 @@ pub struct Tally {
     loss: i64,
 }
 
-/// Metrics of a round that may be published: noise covers each who took part.
+/// The noisy metrics of a round, which are safe to publish.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct NoisyMetrics {
     /// Number of participants, with noise, rounded.
     pub participants: u64,
-    /// Mean training loss of the participants, with noise; none if hardly anybody took part.
+    /// Noisy mean training loss of the participants, or `None` if the noisy participant count is below 1.
     pub train_loss: Option<f64>,
 }
 
 impl MetricsSpec {
-    /// The multiplier that is left for the update of a round with `total`.
+    /// Returns the noise multiplier for the model update, given the round's overall multiplier `total`.
     ///
     /// # Errors
-    /// If it is out of bounds.
+    /// Fails if the result is out of range.
     pub fn update_noise(self, total: NoiseMultiplier) -> Result<NoiseMultiplier, ParameterError> {
         NoiseMultiplier::new(total.get() / (1.0 - self.budget_share).sqrt())
     }
 
-    /// The variance of the noise on each sum, in squared quanta.
+    /// Returns the variance of the noise on each sum, in squared quanta.
     ///
     /// # Errors
-    /// If it is above the sampler's bound.
+    /// Fails if the variance exceeds the sampler's limit.
     pub fn variance(self, total: NoiseMultiplier) -> Result<NonZeroU64, ParameterError> {
         let deviation = total.get() / (0.5 * self.budget_share).sqrt() * SCALE as f64;
         let variance = (deviation * deviation * (1.0 + 1e-14)).ceil();
@@ -86,7 +88,7 @@ impl MetricsSpec {
         Ok(NonZeroU64::new(variance as u64).unwrap_or(NonZeroU64::MIN))
     }
 
-    /// Counts one who took part; a loss that is no number counts as the bound.
+    /// Adds one participant to `tally`. A missing or non-finite loss counts as `loss_bound`.
     pub fn count(self, tally: &mut Tally, loss: Option<f64>) {
         let bound = self.loss_bound.get();
         let loss = loss.filter(|loss| loss.is_finite()).unwrap_or(bound).clamp(0.0, bound);
@@ -94,7 +96,8 @@ impl MetricsSpec {
         tally.loss += (loss / bound * SCALE as f64).round() as i64;
     }
 
-    /// Adds noise to both sums, by a sampler of [`Self::variance`] from two streams of their own.
+    /// Adds noise to both sums. `sampler` must have the variance from [`Self::variance`], and the two streams
+    /// must not be used elsewhere.
     pub fn release(self, tally: Tally, sampler: &Sampler, [one, two]: [&mut impl Rng; 2]) -> NoisyMetrics {
         let participants = (tally.participants + sampler.sample(one)) as f64 / SCALE as f64;
         let loss = (tally.loss + sampler.sample(two)) as f64 / SCALE as f64 * self.loss_bound.get();
@@ -107,7 +110,7 @@ impl MetricsSpec {
 }
 
 impl Tally {
-    /// Numbers of the tally, for the key of the noise: another tally meets another noise.
+    /// Returns the two sums, which go into the noise key so that different sums never get the same noise.
     pub fn numbers(self) -> [i64; 2] {
         [self.participants, self.loss]
     }
@@ -161,7 +164,7 @@ mod tests {
             metrics.release(tally, &sampler, [&mut key.stream(0, 0), &mut key.stream(1, 0)])
         };
         let told = release(tally, 1);
-        // σ of the count is 2.
+        // The noise on the count has standard deviation 2.
         assert!(told.participants.abs_diff(400) < 15, "{told:?}");
         assert!((told.train_loss.unwrap() - 1.5).abs() < 0.2, "{told:?}");
         assert_eq!(release(tally, 1), told);

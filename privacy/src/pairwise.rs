@@ -1,35 +1,41 @@
-//! Privacy between the nodes of a decentralised run that all train and add noise in every round, where each
-//! sees the messages on its own edges alone.
+//! Pairwise privacy in a decentralised run, where every node trains and adds noise in each round and sees
+//! only the messages on its own edges.
 //!
-//! Two numbers for each ordered pair. [`View::rounds`] is proved whatever the nodes train: a change that
-//! cannot have reached a node by the end of the run is not among what it saw, and of each of the others it
-//! saw no more than everybody would. [`View::linear`] counts the noise of the nodes between, too, and is exact
-//! for what mixing reveals; it is proved where no change depends on what was received (one round of training
-//! from a public model, with as many mixing steps as one likes, as in Cyffers, Even, Bellet and Massoulié
-//! 2022), and says of more rounds what would be learned if the changes did not react.
+//! There are two bounds for each ordered pair of nodes:
 //!
-//! The noise of all messages is looked at together. To add up what each message reveals, as if it had noise of
-//! its own, is no bound: it is made of noise that other messages tell of.
+//! * [`View::rounds`] holds for any training. An update that cannot reach a node before the run ends is
+//!   invisible
+//!   to that node, and every other update is counted as if it were public.
+//! * [`View::linear`] also credits the noise of intermediate nodes, and is exact for what gossip reveals. It
+//!   is
+//!   proved only if no update depends on received values: one training round from a public model, followed by
+//!   any
+//!   number of gossip steps (Cyffers, Even, Bellet and Massoulié 2022). For more rounds, it shows what would
+//!   leak if updates were not adaptive.
+//!
+//! The noise of all messages is analysed jointly. Summing the leakage of each message separately is not a
+//! valid bound, because messages share noise terms.
 
 use crate::{ParameterError, parameters::require};
 
-/// Products that [`View::linear`] is worth, for all nodes together.
+/// Maximum number of multiplications that [`View::linear`] may need for all nodes together.
 const MOST_WORK: f64 = 4e10;
-/// Numbers that [`Trace::reached`] keeps.
+/// Maximum number of counters that [`Trace::reached`] may store.
 const MOST_STATES: f64 = 4e7;
-/// A message that adds less to the others, relative to its length, adds rounding errors.
+/// A message is treated as linearly dependent on earlier ones if its residual is below this fraction of its
+/// norm.
 const NOTHING: f64 = 1e-9;
 
-/// One mixing step.
+/// One gossip step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Step {
-    /// Receivers of each node's value with their weights, itself included.
+    /// For each node, the receivers of its value and their weights, including the node itself.
     pub columns: Vec<Vec<(usize, f64)>>,
-    /// Whether nodes add a change and its noise before it.
+    /// Whether nodes add a noisy update before this step.
     pub trains: bool,
 }
 
-/// The mixing steps of a synchronous run.
+/// The gossip steps of a synchronous run, from which each node's observations follow.
 #[derive(Debug, Clone, PartialEq)]
 pub struct View {
     nodes: usize,
@@ -37,10 +43,10 @@ pub struct View {
 }
 
 impl View {
-    /// The view of a run with these steps.
+    /// Creates the view of a run with these steps.
     ///
     /// # Errors
-    /// If a step is not over `nodes` nodes.
+    /// Fails if a step does not cover exactly `nodes` nodes.
     pub fn new(nodes: usize, steps: Vec<Step>) -> Result<Self, ParameterError> {
         for step in &steps {
             let inside = step.columns.iter().flatten().all(|(to, _)| *to < nodes);
@@ -55,14 +61,14 @@ impl View {
         Ok(Self { nodes, steps })
     }
 
-    /// Number of changes of each node that can have reached node `v`; `None` for `v` itself.
+    /// Returns, for each node, how many of its updates can reach node `v`. The entry for `v` is `None`.
     ///
     /// # Panics
-    /// If there is no node `v`.
+    /// Panics if there is no node `v`.
     pub fn rounds(&self, v: usize) -> Vec<Option<u64>> {
         assert!(v < self.nodes, "there is no such node");
         let mut count = vec![0; self.nodes];
-        // Whether the value that a node has at this step, with its change, reaches v later on.
+        // Whether each node's value at this step, including its update, can later reach v.
         let mut reaches = vec![false; self.nodes];
         for step in self.steps.iter().rev() {
             let goes_on = |column: &Vec<(usize, f64)>| {
@@ -76,14 +82,17 @@ impl View {
         count.into_iter().enumerate().map(|(u, count)| (u != v).then_some(count)).collect()
     }
 
-    /// Squared distance, in norms of one change over the deviation of its noise, by which the changes of each
-    /// node move what node `v` sees; `None` for `v` itself. At most [`Self::rounds`].
+    /// Returns, for each node, the squared distance by which its updates can shift the observations of node
+    /// `v`. The entry for `v` is `None`.
+    ///
+    /// The unit of distance is one update's norm divided by its noise's standard deviation. Each value is at
+    /// most that of [`Self::rounds`].
     ///
     /// # Errors
-    /// If the run is too large for it.
+    /// Fails if the run is too large to analyse.
     ///
     /// # Panics
-    /// If there is no node `v`.
+    /// Panics if there is no node `v`.
     pub fn linear(&self, v: usize) -> Result<Vec<Option<f64>>, ParameterError> {
         let trainings = self.steps.iter().filter(|step| step.trains).count();
         let seen = |step: &Step| senders(step, v).count();
@@ -105,8 +114,8 @@ impl View {
         Ok(most.iter().enumerate().map(|(u, most)| most.map(|most| moved(u).min(most as f64))).collect())
     }
 
-    /// An orthonormal basis of the noise in what `v` sees: which combinations of all nodes' noise, one
-    /// coordinate for each training round and node, it can form. Its own noise it knows.
+    /// Returns an orthonormal basis of the linear combinations of noise that `v` observes, with one
+    /// coordinate per training round and node. The noise of `v` itself is excluded, because `v` knows it.
     fn basis(&self, v: usize, trainings: usize) -> Vec<Vec<f64>> {
         let mut values = vec![vec![0.0; trainings * self.nodes]; self.nodes];
         let mut basis: Vec<Vec<f64>> = Vec::new();
@@ -141,39 +150,41 @@ fn senders(step: &Step, v: usize) -> impl Iterator<Item = usize> + '_ {
     step.columns.iter().enumerate().filter_map(sends)
 }
 
-/// A vector that reached a node in a run that is over.
+/// A record that a node received a vector during a finished run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// Node that received it.
+    /// The receiving node.
     pub by: usize,
-    /// Mixing step of the receiver.
+    /// The receiver's gossip step at the time.
     pub at: u64,
-    /// Node whose vector it is; `None`: anybody's.
+    /// The node that the vector came from, or `None` if it may be any node.
     pub from: Option<usize>,
-    /// The mixing step of the sender whose value it is; `None`: any.
+    /// The sender's gossip step for this vector, or `None` if it may be any step.
     pub step: Option<u64>,
 }
 
-/// Record of a run that is over.
+/// The record of which vectors reached which nodes in a finished run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trace {
-    /// Rounds that each node trained.
+    /// Number of rounds that each node trained.
     pub trained: Vec<u64>,
-    /// Mixing steps in a round.
+    /// Number of gossip steps per round.
     pub repeats: u64,
-    /// Whether what arrives in a step is in what the node sends in the next one, and not before.
+    /// Whether the run was synchronous, so that a vector received in one step only affects later steps.
     pub in_step: bool,
-    /// All vectors that reached somebody.
+    /// All vectors that any node received.
     pub arrivals: Vec<Arrival>,
 }
 
 impl Trace {
-    /// Number of rounds of each node whose changes can be in what reached node `v`; `None` for `v` itself. A
-    /// row for each `v`. What a node sends is made of its own changes so far and of what had reached it by
-    /// then.
+    /// Returns one row per node `v`. Each entry counts the rounds of another node whose updates may have
+    /// reached `v`, and the entry for `v` is `None`.
+    ///
+    /// A node's message is assumed to depend on all its own updates and on everything that it has received so
+    /// far.
     ///
     /// # Errors
-    /// If an arrival is at or from a node that is not there, or the run is too long for it.
+    /// Fails if an arrival names an unknown node, or the run is too long to analyse.
     pub fn reached(&self) -> Result<Vec<Vec<Option<u64>>>, ParameterError> {
         let nodes = self.trained.len();
         let repeats = self.repeats.max(1);
@@ -186,7 +197,7 @@ impl Trace {
         let work = steps as f64 * (nodes * nodes) as f64;
         require(work <= MOST_STATES, "rounds", steps as f64, "fewer rounds, or fewer nodes")?;
         let steps = steps as usize + 1;
-        // By node and step: how many rounds of each node can be in its value.
+        // For each node and step: how many rounds of each other node may have influenced its value.
         let own = |u: usize, step: usize| (step as u64 / repeats + 1).min(self.trained[u]);
         let value = |u: usize| -> Vec<Vec<u64>> {
             let at = |step| (0..nodes).map(|w| if w == u { own(u, step) } else { 0 }).collect();
@@ -195,13 +206,14 @@ impl Trace {
         let mut values: Vec<Vec<Vec<u64>>> = (0..nodes).map(value).collect();
         let mut arrivals: Vec<&Arrival> = self.arrivals.iter().collect();
         arrivals.sort_by_key(|arrival| (arrival.at.max(arrival.step.unwrap_or(0)), arrival.by));
-        // Once in order of steps does in runs in step; more is needed where senders are ahead.
+        // One pass in step order is enough for synchronous runs. More passes are needed when senders run
+        // ahead.
         loop {
             let mut moved = false;
             for arrival in &arrivals {
                 let first = if self.in_step { last(arrival) } else { arrival.at } as usize;
                 let brought = brought(arrival, &values);
-                // Changes in a node's value stay there in all later steps.
+                // Once an update has influenced a node's value, it influences all later steps.
                 let later = values[arrival.by].iter_mut().skip(first);
                 moved |= later.map_while(|value| raise(value, &brought).then_some(())).count() > 0;
             }
@@ -220,7 +232,7 @@ impl Trace {
     }
 }
 
-/// Number of rounds of each node whose changes an arrival can bring.
+/// Returns, for each node, how many of its rounds may have influenced `arrival`.
 fn brought(arrival: &Arrival, values: &[Vec<Vec<u64>>]) -> Vec<u64> {
     let of = |from: usize| {
         let last = values[from].len() - 1;
@@ -235,7 +247,7 @@ fn brought(arrival: &Arrival, values: &[Vec<Vec<u64>>]) -> Vec<u64> {
     }
 }
 
-/// Raises numbers to others; whether one moved.
+/// Sets `numbers` to its element-wise maximum with `others`. Returns whether anything changed.
 fn raise(numbers: &mut [u64], others: &[u64]) -> bool {
     let mut moved = false;
     for (number, other) in numbers.iter_mut().zip(others) {
@@ -245,7 +257,8 @@ fn raise(numbers: &mut [u64], others: &[u64]) -> bool {
     moved
 }
 
-/// Adds the direction of a vector that the basis has not (Gram and Schmidt, twice for its rounding).
+/// Extends `basis` with the component of `vector` that is orthogonal to it. Gram–Schmidt is applied twice to
+/// limit rounding error.
 fn extend(basis: &mut Vec<Vec<f64>>, vector: &[f64]) {
     let norm = |x: &[f64]| x.iter().map(|x| x * x).sum::<f64>().sqrt();
     let whole = norm(vector);
@@ -279,23 +292,24 @@ mod tests {
     fn what_has_not_arrived_was_not_seen() {
         let view = View::new(8, vec![ring(8, true); 5]).unwrap();
         let rounds = view.rounds(0);
-        // A neighbour's change of each round, and one round less for each hop more.
+        // A neighbour's updates from all rounds arrive, and each further hop loses one round.
         assert_eq!(rounds, [None, Some(5), Some(4), Some(3), Some(2), Some(3), Some(4), Some(5)]);
         let linear = view.linear(0).unwrap();
         for (most, linear) in rounds.iter().zip(&linear).skip(1) {
             let (most, linear) = (most.unwrap() as f64, linear.unwrap());
             assert!(linear > 0.0 && linear <= most, "{linear} {most}");
         }
-        // Noise of those between hides what is far; a neighbour's fresh value is nearly bare.
+        // The noise of intermediate nodes hides distant nodes, but a neighbour's latest value is barely
+        // hidden.
         assert!(linear[1].unwrap() > 2.0 && linear[4].unwrap() < 0.2 * linear[1].unwrap(), "{linear:?}");
         assert!((linear[3].unwrap() - linear[5].unwrap()).abs() < 1e-9);
-        // Steps over a graph without edges to v teach nothing.
+        // If the graph has no edges to v, then v learns nothing.
         let alone = Step { columns: (0..3).map(|u| vec![(u, 1.0)]).collect(), trains: true };
         let view = View::new(3, vec![alone; 4]).unwrap();
         assert_eq!((view.rounds(1)[0], view.linear(1).unwrap()[0]), (Some(0), Some(0.0)));
     }
 
-    /// Arrivals by the ring's schedule, less those that `lost` names.
+    /// Returns the arrivals of a ring schedule, except those for which `lost` is true.
     fn arrivals(n: usize, steps: u64, lost: impl Fn(&Arrival) -> bool) -> Vec<Arrival> {
         let at = |step: u64| {
             (0..n).flat_map(move |by| {
@@ -321,7 +335,7 @@ mod tests {
             for (v, row) in reached.iter().enumerate() {
                 assert_eq!(*row, view.rounds(v), "{n} {repeats} {rounds}");
             }
-            // Node 0 hears nobody, and its neighbours hear it.
+            // Node 0 receives nothing, but its neighbours still receive from it.
             let deaf = trace(&|arrival| arrival.by == 0).reached().unwrap();
             assert!(deaf[0].iter().flatten().all(|count| *count == 0), "{deaf:?}");
             assert_eq!(deaf[1][0], Some(rounds));
@@ -333,7 +347,8 @@ mod tests {
 
     #[test]
     fn what_came_late_or_from_a_sponsor_was_seen_all_the_same() {
-        // 0 → 1 late, in its fourth step; 1 → 2 before and after.
+        // Node 1 receives from node 0 late, in its fourth step. It sends to node 2 both before and after
+        // that.
         let arrival = |by, at, from, step| Arrival { by, at, from: Some(from), step: Some(step) };
         let mut trace = Trace {
             trained: vec![4, 4, 2],
@@ -344,7 +359,7 @@ mod tests {
         assert_eq!(trace.reached().unwrap()[2], [Some(0), Some(4), None], "it is in what 1 sends next");
         trace.arrivals.push(arrival(2, 5, 1, 4));
         assert_eq!(trace.reached().unwrap()[2], [Some(1), Some(4), None]);
-        // Out of step, what has arrived may be in anything that is sent from then on.
+        // In an asynchronous run, a received vector may influence everything sent from that step onwards.
         trace.in_step = false;
         trace.arrivals.pop();
         assert_eq!(trace.reached().unwrap()[2], [Some(1), Some(4), None]);
@@ -365,10 +380,10 @@ mod tests {
         };
         // A neighbour's first message is its own value.
         assert!((linear(1)[1].unwrap() - 1.0).abs() < 1e-9 && linear(1)[0] == Some(0.0));
-        // Its second is a third of three values, of which node 2 knows two: the noise of node 0 is all that is
-        // left. The sum over messages, (1/9)/(3/9) here, would say a third.
+        // The second message is the mean of three values, two of which node 2 knows, so only node 0's noise
+        // remains. Summing over messages would wrongly give (1/9)/(3/9), one third.
         assert!((linear(2)[0].unwrap() - 1.0).abs() < 1e-9, "{:?}", linear(2));
-        // More messages never teach less, and nobody learns more than everybody does.
+        // More messages never reveal less, and no node learns more than a global observer.
         for mixings in 1..6 {
             for (less, more) in linear(mixings).iter().zip(linear(mixings + 1)) {
                 let (Some(less), Some(more)) = (less, more) else { continue };
@@ -379,11 +394,11 @@ mod tests {
 
     #[test]
     fn a_chain_by_hand() {
-        // 0 → 1 → 2: node 2 sees (Δ0 + ξ0)/2 + (Δ1 + ξ1)/2 … of the second step only through node 1.
+        // In the chain 0 → 1 → 2, node 2 sees node 0's noisy update only through node 1, in the second step.
         let columns = vec![vec![(0, 0.5), (1, 0.5)], vec![(1, 0.5), (2, 0.5)], vec![(2, 1.0)]];
         let steps = vec![Step { columns: columns.clone(), trains: true }, Step { columns, trains: false }];
         let linear = View::new(3, steps).unwrap().linear(2).unwrap();
-        // First y1, then y1/2 + y0/2: both are known in the end.
+        // Node 2 receives y1 and then y1/2 + y0/2, so it learns both.
         assert_eq!(linear[2], None);
         assert!((linear[1].unwrap() - 1.0).abs() < 1e-12 && (linear[0].unwrap() - 1.0).abs() < 1e-12);
         assert!(View::new(2, vec![Step { columns: vec![vec![(2, 1.0)]; 2], trains: true }]).is_err());

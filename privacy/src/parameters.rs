@@ -1,12 +1,11 @@
-//! ε, δ, the clipping norm, the noise multiplier and probabilities, as types.
+//! Validated types for ε, δ, the clipping norm, the noise multiplier and probabilities.
 //!
-//! A NaN or a negative value in one of them would not crash: it would silently turn a bound into
-//! none. So each is checked once, where it is made, and deserialising goes through the same
-//! constructor; behind it no code has to check again.
+//! A NaN or negative value would not crash, but would silently invalidate a bound. Each value is therefore
+//! checked by its constructor, which deserialisation also uses, so other code need not check it again.
 
 use serde::{Deserialize, Serialize};
 
-/// A number for people: without hundreds of zeros.
+/// Displays a number, using scientific notation if it is very large or very small.
 pub(crate) struct Short(pub(crate) f64);
 
 impl std::fmt::Display for Short {
@@ -17,7 +16,7 @@ impl std::fmt::Display for Short {
     }
 }
 
-/// Name of the parameter that is out of its bounds.
+/// The error returned when a parameter is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 #[error("`{parameter}` is {}, expected {expected}", Short(*.value))]
 pub struct ParameterError {
@@ -25,7 +24,7 @@ pub struct ParameterError {
     pub parameter: &'static str,
     /// The value given.
     pub value: f64,
-    /// The values allowed.
+    /// Description of the allowed values.
     pub expected: &'static str,
 }
 
@@ -45,7 +44,7 @@ struct RawBudget {
 }
 
 impl Budget {
-    /// A budget with `epsilon` finite and above 0, and `delta` from 0 to below 1.
+    /// Creates a budget. `epsilon` must be finite and above 0, and `delta` at least 0 and below 1.
     pub fn new(epsilon: f64, delta: f64) -> Result<Self, ParameterError> {
         let positive = epsilon.is_finite() && epsilon > 0.0;
         require(positive, "epsilon", epsilon, "a finite number above 0")?;
@@ -53,12 +52,12 @@ impl Budget {
         Ok(Self { epsilon, delta })
     }
 
-    /// ε.
+    /// Returns ε.
     pub fn epsilon(self) -> f64 {
         self.epsilon
     }
 
-    /// δ.
+    /// Returns δ.
     pub fn delta(self) -> f64 {
         self.delta
     }
@@ -72,7 +71,7 @@ impl TryFrom<RawBudget> for Budget {
     }
 }
 
-/// A number with bounds: the type, its constructor and its two ways through serde.
+/// Defines a range-checked `f64` newtype with its constructor and serde conversions.
 macro_rules! bounded {
     ($(#[$doc:meta])* $name:ident, $parameter:literal, $bounds:expr, $expected:literal) => {
         $(#[$doc])*
@@ -87,7 +86,7 @@ macro_rules! bounded {
                 Ok(Self(value))
             }
 
-            /// The number itself.
+            /// Returns the value as an `f64`.
             pub fn get(self) -> f64 {
                 self.0
             }
@@ -110,33 +109,36 @@ macro_rules! bounded {
 }
 
 bounded! {
-    /// `C`, the largest L2 norm of a contribution. Below 1e-20 the rounding of `f32` could break it.
+    /// The clipping norm `C`: the maximum L2 norm of a contribution. Below 1e-20, `f32` rounding could
+    /// violate the bound.
     ClipNorm, "clip_norm", |x| (1e-20..=1e20).contains(&x), "a number from 1e-20 to 1e20"
 }
 
 bounded! {
-    /// `z`: the standard deviation of Gaussian noise (or the scale of Laplace noise) in units of the
-    /// largest norm `C` of one contribution, whatever the adjacency is. When one contribution is
-    /// replaced by another the sum moves by up to `2C`; the accountants count that themselves.
+    /// The noise multiplier `z`: the standard deviation of Gaussian noise (or the scale of Laplace noise)
+    /// divided by the clipping norm `C`.
+    ///
+    /// The definition is the same for every adjacency. Under replacement the sensitivity is `2C`, which the
+    /// accountants handle themselves.
     NoiseMultiplier, "noise_multiplier", |x| (1e-3..=1e9).contains(&x), "a number from 1e-3 to 1e9"
 }
 
 bounded! {
-    /// A probability that is not 0: of taking part in a round, of answering at random.
+    /// A probability above 0 and at most 1, such as a sampling rate.
     Probability, "probability", |x| x > 0.0 && x <= 1.0, "a number above 0, at most 1"
 }
 
 bounded! {
-    /// A positive number: a variance or a norm on an integer grid, a rate.
+    /// A positive number from 1e-30 to 1e30, such as a variance, a norm or a rate.
     Positive, "positive number", |x| (1e-30..=1e30).contains(&x), "a number from 1e-30 to 1e30"
 }
 
 impl NoiseMultiplier {
-    /// The multiplier of several Gaussian releases made from one sampled cohort, as one release:
-    /// `z⁻² = Σ zᵢ⁻²`.
+    /// Returns the multiplier of the single release that is equivalent to several Gaussian releases from one
+    /// sampled cohort: `z⁻² = Σ zᵢ⁻²`.
     ///
     /// # Errors
-    /// If the list is empty or the result out of bounds.
+    /// Fails if the list is empty or the result is out of range.
     pub fn combined(multipliers: &[Self]) -> Result<Self, ParameterError> {
         Self::new(multipliers.iter().map(|z| z.0.powi(-2)).sum::<f64>().powf(-0.5))
     }

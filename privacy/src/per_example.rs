@@ -1,29 +1,31 @@
-//! The clipped sum of DP-SGD (Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang 2016): each
-//! example's gradient is shortened by itself, before the sum.
+//! Per-example gradient clipping for DP-SGD (Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang
+//! 2016).
 //!
-//! Two ways. [`ClippedSum`] takes gradients one by one onto the grid: the sum is exact and its
-//! sensitivity an integer. [`factor`] and [`norms`] serve an engine that knows the norms without the
-//! gradients ("ghost norms") or holds a batch of gradients as one matrix, and weighs the examples in a
-//! second pass: the float sum is then rounded to the grid, and
-//! [`Grid::loose_variance`](crate::Grid::loose_variance) pays for what floats may do to it.
+//! There are two ways to compute the clipped sum:
+//!
+//! * [`ClippedSum`] quantises gradients one at a time. The sum is exact and has an integer sensitivity.
+//! * [`factor`] and [`norms`] suit an engine that uses ghost clipping or holds a batch of gradients as one
+//!   matrix, and reweights the examples in a second pass. The floating-point sum is then rounded to the grid,
+//!   and
+//!   [`Grid::loose_variance`](crate::Grid::loose_variance) adds noise to cover its rounding error.
 
 use crate::{ClipNorm, Grid, NotFinite, ParameterError, parameters::require};
 
-/// The weight in (0, 1] that shortens a vector of this squared norm to the bound, a little below it for
-/// the rounding of the product.
+/// Returns the factor in (0, 1] that clips a vector with squared norm `square` to `bound`. It aims slightly
+/// below the bound to allow for rounding.
 ///
 /// # Errors
-/// If the squared norm is not a finite number from 0.
+/// Fails if `square` is negative or not finite.
 pub fn factor(square: f64, bound: ClipNorm) -> Result<f64, ParameterError> {
     require(square.is_finite() && square >= 0.0, "square", square, "a finite squared norm from 0")?;
     let norm = square.sqrt();
     Ok((bound.get() * (1.0 - 1.0 / 1_048_576.0) / norm).min(1.0))
 }
 
-/// L2 norms of the rows of a matrix of gradients, one example a row.
+/// Returns the L2 norm of each row of a gradient matrix with one example per row.
 ///
 /// # Panics
-/// If the length is not a multiple of `parameters`.
+/// Panics if the length is not a multiple of `parameters`.
 pub fn norms(gradients: &[f32], parameters: usize) -> Vec<f64> {
     assert!(parameters > 0 && gradients.len().is_multiple_of(parameters), "norms: rows of unequal length");
     gradients.chunks(parameters).map(crate::clip::l2_norm).collect()
@@ -40,18 +42,18 @@ pub struct ClippedSum {
 }
 
 impl ClippedSum {
-    /// An empty sum over this many parameters.
+    /// Creates an empty sum for a model with `parameters` parameters.
     pub fn new(grid: Grid, parameters: usize) -> Self {
         Self { grid, sum: vec![0; parameters], scratch: vec![0.0; parameters], examples: 0, clipped: 0 }
     }
 
-    /// Adds the gradient of one example, clipped. Returns the factor that it was multiplied by.
+    /// Clips one example's gradient and adds it. Returns the scale factor that was applied.
     ///
     /// # Errors
-    /// If an element is not finite; then nothing was added.
+    /// Fails, adding nothing, if an element is not finite.
     ///
     /// # Panics
-    /// If the length is not the number of parameters.
+    /// Panics if the length differs from the number of parameters.
     pub fn add(&mut self, gradient: &[f32]) -> Result<f64, NotFinite> {
         self.scratch.copy_from_slice(gradient);
         let factor = self.grid.clip(&mut [&mut self.scratch])?;
@@ -64,11 +66,11 @@ impl ClippedSum {
         Ok(factor)
     }
 
-    /// Adds the sum of another part of the batch: parts may be summed by different threads, since whole
-    /// numbers add up the same in any order.
+    /// Adds the sum of another part of the batch. Integer addition is associative, so the parts can be
+    /// computed on different threads.
     ///
     /// # Panics
-    /// If it is of another grid or length.
+    /// Panics if `other` has a different grid or length.
     pub fn merge(&mut self, other: &Self) {
         assert!(self.grid == other.grid && self.sum.len() == other.sum.len(), "merge: different sums");
         self.sum.iter_mut().zip(&other.sum).for_each(|(sum, x)| *sum += x);
@@ -76,28 +78,29 @@ impl ClippedSum {
         self.clipped += other.clipped;
     }
 
-    /// The sum, for the noise to be added to.
+    /// Returns the sum mutably, so that noise can be added.
     pub fn sum_mut(&mut self) -> &mut [i64] {
         &mut self.sum
     }
 
-    /// The mean gradient over the *expected* size of a batch; dividing by the size that it had would tell
-    /// who was drawn, and change the sensitivity.
+    /// Returns the sum divided by the *expected* batch size. Dividing by the actual size would leak
+    /// information about the sample and change the sensitivity.
     ///
     /// # Errors
-    /// If `expected` is not a finite number above 0.
+    /// Fails if `expected` is not a finite number above 0.
     pub fn mean(&self, expected: f64) -> Result<Vec<f32>, ParameterError> {
         require(expected.is_finite() && expected > 0.0, "expected", expected, "a finite number above 0")?;
         let unit = self.grid.quantum() / expected;
         Ok(self.sum.iter().map(|x| (*x as f64 * unit) as f32).collect())
     }
 
-    /// Number of examples. Not to be released: it is not paid for.
+    /// Returns the number of examples. The privacy budget does not cover it, so it must not be released.
     pub fn examples(&self) -> u64 {
         self.examples
     }
 
-    /// Number of examples that were shortened. Not to be released either.
+    /// Returns the number of examples that were clipped. The privacy budget does not cover it, so it must not
+    /// be released.
     pub fn clipped(&self) -> u64 {
         self.clipped
     }

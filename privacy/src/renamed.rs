@@ -1,4 +1,4 @@
-//! Earlier names of public items, for programs that use them.
+//! Deprecated aliases that keep earlier public names working.
 
 use crate::{
     Event, Grid, Journal, LedgerError, NotFinite,
@@ -22,10 +22,10 @@ impl MetricsSpec {
 }
 
 impl Grid {
-    /// [`Grid::add_noise_to_sums`] with both parts of the sums in a pair.
+    /// Deprecated form of [`Grid::add_noise_to_sums`] that takes both parts of the sums as a tuple.
     ///
     /// # Panics
-    /// If the lengths differ; there may be more noise.
+    /// Panics if the lengths differ, except that `noise` may be longer.
     #[deprecated(note = "use `Grid::add_noise_to_sums`")]
     pub fn noised_sums(self, sums: (Option<&[f64]>, &[f32]), noise: &[i32], unit: f64, values: &mut [f32]) {
         self.add_noise_to_sums(sums.0, sums.1, noise, unit, values);
@@ -33,10 +33,10 @@ impl Grid {
 }
 
 impl Journal {
-    /// [`Journal::pay_once`] with run and round in a pair.
+    /// Deprecated form of [`Journal::pay_once`] that takes the run and round as a tuple.
     ///
     /// # Errors
-    /// Fails as [`Journal::pay_once`] does.
+    /// Fails in the same cases as [`Journal::pay_once`].
     #[deprecated(note = "use `Journal::pay_once`")]
     pub fn release_once(
         &mut self,
@@ -49,7 +49,7 @@ impl Journal {
 }
 
 impl ReleaseKey {
-    /// [`ReleaseKey::noise_shard`] with the numbers of vector and shard in a pair.
+    /// Deprecated form of [`ReleaseKey::noise_shard`] that takes the vector and shard numbers as a tuple.
     #[deprecated(note = "use `ReleaseKey::noise_shard`")]
     pub fn add_noise(&self, sampler: &Sampler, place: (u32, u32), sum: &mut [i64], unit: i64) {
         self.noise_shard(sampler, place.0, place.1, sum, unit);
@@ -57,10 +57,10 @@ impl ReleaseKey {
 }
 
 impl Short {
-    /// [`Short::draws_of`] with the numbers of vector and shard in a pair.
+    /// Deprecated form of [`Short::draws_of`] that takes the vector and shard numbers as a tuple.
     ///
     /// # Panics
-    /// If the vector's number is 2^31 or more.
+    /// Panics if the vector's number is 2^31 or more.
     #[deprecated(note = "use `Short::draws_of`")]
     pub fn draws(&self, release: &ReleaseKey, place: (u32, u32)) -> Draws<'_> {
         self.draws_of(release, place.0, place.1)
@@ -68,10 +68,10 @@ impl Short {
 }
 
 impl Shares {
-    /// [`Shares::message`] with noise and key in a pair.
+    /// Deprecated form of [`Shares::message`] that takes the noise and key as a tuple.
     ///
     /// # Errors
-    /// If an element is not finite.
+    /// Fails if an element is not finite.
     #[deprecated(note = "use `Shares::message`")]
     pub fn encode(
         &self,

@@ -1,16 +1,16 @@
-//! A random rotation that everyone knows: it spreads what lies in few coordinates over all of them, so
-//! that a coarse grid of integers and a small modulus hold a sum of many vectors.
+//! A public random rotation that spreads a vector evenly over all coordinates. A coarse integer grid and a
+//! small modulus can then represent the sum of many vectors.
 //!
-//! `x ↦ H·D·x/√d` with public random signs `D` and the Walsh-Hadamard matrix `H` (Kairouz, Liu and Steinke
-//! 2021, section 4). Each coordinate of the result is subgaussian with variance `‖x‖²/d`. Lengths are filled
-//! up with zeros to a power of two. Privacy does not rest on it.
+//! The rotation is `x ↦ H·D·x/√d`, with public random signs `D` and the Walsh-Hadamard matrix `H` (Kairouz,
+//! Liu and Steinke 2021, section 4). Each coordinate of the result is subgaussian with variance `‖x‖²/d`.
+//! Vectors are zero-padded to a power of two. The privacy guarantee does not depend on the rotation.
 
 use rand_chacha::{
     ChaCha20Rng,
     rand_core::{Rng, SeedableRng},
 };
 
-/// Coordinates of a rotated vector of that length.
+/// Returns the length of a rotated vector: `length` rounded up to a power of two.
 pub fn padded(length: usize) -> usize {
     length.max(1).next_power_of_two()
 }
@@ -22,24 +22,24 @@ pub struct Rotation {
 }
 
 impl Rotation {
-    /// The rotation of a public seed.
+    /// Creates the rotation for a public seed.
     pub fn new(seed: u64) -> Self {
         Self { seed }
     }
 
-    /// Rotates in place. The norm stays, but for the rounding of `f32`.
+    /// Rotates `x` in place, preserving its norm up to `f32` rounding.
     ///
     /// # Panics
-    /// If the length is no power of two: see [`padded`].
+    /// Panics if the length is not a power of two. See [`padded`].
     pub fn forward(self, x: &mut [f32]) {
         self.flip(x);
         transform(x);
     }
 
-    /// Rotates back.
+    /// Applies the inverse rotation in place.
     ///
     /// # Panics
-    /// As [`Self::forward`].
+    /// Panics in the same case as [`Self::forward`].
     pub fn backward(self, x: &mut [f32]) {
         transform(x);
         self.flip(x);
@@ -56,7 +56,7 @@ impl Rotation {
     }
 }
 
-/// `H·x/√d`, its own inverse, by butterflies.
+/// Applies the fast Walsh-Hadamard transform `H·x/√d`, which is its own inverse.
 fn transform(x: &mut [f32]) {
     assert!(x.len().is_power_of_two(), "rotation: the length is no power of two");
     let mut half = 1;
@@ -94,7 +94,7 @@ mod tests {
         x[17] = 64.0;
         Rotation::new(3).forward(&mut x);
         assert!(x.iter().all(|x| x.abs() == 1.0));
-        // All alike is what a transform without signs would gather in one coordinate.
+        // Without random signs, the transform would concentrate a constant vector in one coordinate.
         let mut flat = vec![1.0; 4096];
         let mut other = flat.clone();
         Rotation::new(3).forward(&mut flat);

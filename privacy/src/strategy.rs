@@ -1,9 +1,9 @@
-//! Noise that is correlated over the rounds of a run (DP-FTRL): how much of it one unit's
-//! contributions can move, and how well it hides less of the sums.
+//! Strategies for correlating noise across rounds (DP-FTRL), with their sensitivity and their error on prefix
+//! sums.
 //!
-//! The prefix sums `A x` of the rounds are released as `B (C x + z)` with `A = B C`. Only the norm of
-//! the columns of `C` that one unit touches counts, so that the whole run is one Gaussian mechanism
-//! (Denisov, McMahan, Rush, Smith and Thakurta 2022); nothing is assumed about sampling.
+//! The prefix sums `A x` over rounds are released as `B (C x + z)`, where `A = B C`. The sensitivity depends
+//! only on the columns of `C` that one unit contributes to, so the whole run is a single Gaussian mechanism
+//! (Denisov, McMahan, Rush, Smith and Thakurta 2022). No sampling is assumed.
 
 use std::num::NonZeroU64;
 
@@ -14,42 +14,43 @@ use crate::{
     parameters::{ParameterError, require},
 };
 
-/// How noise is spread over the rounds.
+/// How noise is correlated across rounds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Strategy {
-    /// Binary trees (Kairouz, McMahan, Song, Thakkar, Thakurta and Xu 2021), restarted now and then;
-    /// one unit takes part once.
+    /// Binary tree aggregation with periodic restarts (Kairouz, McMahan, Song, Thakkar, Thakurta and Xu
+    /// 2021). Each unit takes part once.
     Tree {
-        /// Most rounds between two restarts.
+        /// Maximum number of rounds between restarts.
         longest: NonZeroU64,
     },
     /// A lower-triangular Toeplitz matrix `C` with non-negative, non-increasing coefficients.
     Toeplitz {
-        /// The coefficients.
+        /// The coefficients of the matrix.
         factor: Factor,
-        /// Length of the run and who takes part when.
+        /// The number of rounds and the limits on each unit's participation.
         participation: Participation,
     },
 }
 
-/// The first column of `C`.
+/// The coefficients of the Toeplitz matrix `C`, which form its first column.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", try_from = "RawFactor")]
 pub enum Factor {
-    /// Coefficients of `(1 − x)^{-1/2}` (Fichtenberger, Henzinger and Upadhyay 2023).
+    /// The square-root factorisation, with the coefficients of `(1 − x)^{-1/2}` (Fichtenberger, Henzinger and
+    /// Upadhyay 2023).
     SquareRoot,
-    /// These coefficients and 0 after them; the first is 1.
+    /// A banded matrix: the listed coefficients, followed by zeros.
     Banded {
-        /// From 1, not increasing, not negative.
+        /// The coefficients. They must start with 1 and be non-negative and non-increasing.
         coefficients: Vec<f64>,
     },
-    /// `c_0 = 1`, `c_j = Σ_i weight_i · decay_i^{j−1}`: a buffered linear Toeplitz matrix (Dvijotham,
-    /// McMahan, Pillutla, Steinke and Thakurta 2024).
+    /// A buffered linear Toeplitz (BLT) matrix, with `c_0 = 1` and `c_j = Σ_i weight_i · decay_i^{j−1}`
+    /// (Dvijotham, McMahan, Pillutla, Steinke and Thakurta 2024).
     Buffered {
-        /// Not negative, at most 1 together.
+        /// Weight of each buffer. The weights must be non-negative and sum to at most 1.
         weights: Vec<f64>,
-        /// Decay of each buffer, from 0 to below 1.
+        /// Decay of each buffer: at least 0 and below 1.
         decays: Vec<f64>,
     },
 }
@@ -62,18 +63,18 @@ enum RawFactor {
     Buffered { weights: Vec<f64>, decays: Vec<f64> },
 }
 
-/// The longest run that a strategy is worked out for: its coefficients are kept in memory.
+/// Maximum number of rounds in a strategy, because its coefficients are held in memory.
 pub const MOST_ROUNDS: u64 = 1 << 24;
 
-/// Rounds in which one unit may take part.
+/// The limits on the rounds in which one unit may take part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawParticipation")]
 pub struct Participation {
-    /// Number of rounds; those beyond [`MOST_ROUNDS`] are refused where they are read and not worked out.
+    /// Number of rounds in the run. Values above [`MOST_ROUNDS`] are rejected during deserialisation.
     pub rounds: NonZeroU64,
-    /// Largest number of rounds that one unit takes part in.
+    /// Maximum number of rounds in which one unit takes part.
     pub most: NonZeroU64,
-    /// Smallest distance of two of them.
+    /// Minimum distance, in rounds, between two participations of one unit.
     pub separation: NonZeroU64,
 }
 
@@ -108,10 +109,10 @@ impl TryFrom<RawFactor> for Factor {
 }
 
 impl Factor {
-    /// A banded factor.
+    /// Creates a banded factor.
     ///
     /// # Errors
-    /// If the first coefficient is not 1, or one is negative or larger than the one before.
+    /// Fails unless the coefficients start with 1 and are non-negative and non-increasing.
     pub fn banded(coefficients: Vec<f64>) -> Result<Self, ParameterError> {
         let first = coefficients.first().copied().unwrap_or(f64::NAN);
         require(first == 1.0, "coefficients", first, "1 as the first of them")?;
@@ -121,11 +122,11 @@ impl Factor {
         Ok(Self::Banded { coefficients })
     }
 
-    /// A factor with buffers.
+    /// Creates a buffered linear Toeplitz factor.
     ///
     /// # Errors
-    /// If a weight is negative or they exceed 1 together, a decay is not in [0, 1), or there are not
-    /// as many of both.
+    /// Fails if a weight is negative, the weights sum to more than 1, a decay is not in [0, 1), or the lists
+    /// are empty or differ in length.
     pub fn buffered(weights: Vec<f64>, decays: Vec<f64>) -> Result<Self, ParameterError> {
         let same = weights.len() == decays.len() && !weights.is_empty();
         require(same, "decays", decays.len() as f64, "as many decays as weights, at least one")?;
@@ -137,7 +138,7 @@ impl Factor {
         Ok(Self::Buffered { weights, decays })
     }
 
-    /// The first `rounds` coefficients of `C`.
+    /// Returns the first `rounds` coefficients of `C`.
     pub fn coefficients(&self, rounds: usize) -> Vec<f64> {
         match self {
             Self::SquareRoot => {
@@ -167,9 +168,9 @@ impl Factor {
 }
 
 impl Strategy {
-    /// L2 norm of what one unit with contributions of norm 1 adds to `C x`.
+    /// Returns the L2 sensitivity of `C x` to one unit whose contributions have norm 1.
     ///
-    /// For a Toeplitz factor the worst case is to take part as early and as often as possible
+    /// For a Toeplitz factor, the worst case is a unit that takes part as early and as often as possible
     /// (Kalinin and Lampert 2024, theorem 2).
     pub fn sensitivity(&self) -> f64 {
         match self {
@@ -180,8 +181,8 @@ impl Strategy {
         }
     }
 
-    /// Root of the mean over the rounds of the variance of a prefix sum, per unit of `z`. A tree's
-    /// prefix sum adds one node per binary digit of the round.
+    /// Returns the root-mean-square error of the prefix sums over all rounds, per unit of `z`. With a tree, a
+    /// prefix sum has one noise term for each set bit of the round number.
     pub fn error(&self) -> f64 {
         let variances: Vec<f64> = match self {
             Self::Tree { longest } => (1..=longest.get()).map(|t| f64::from(t.count_ones())).collect(),
@@ -201,7 +202,7 @@ impl Strategy {
         (variances.iter().sum::<f64>() / variances.len() as f64).sqrt()
     }
 
-    /// Levels of a tree, ⌈log2(longest + 1)⌉; 1 for a Toeplitz factor.
+    /// Returns the number of tree levels, ⌈log2(longest + 1)⌉, or 1 for a Toeplitz factor.
     pub fn depth(&self) -> u32 {
         match self {
             Self::Tree { longest } => u64::BITS - longest.get().leading_zeros(),
@@ -210,8 +211,8 @@ impl Strategy {
     }
 }
 
-/// The sensitivity of a Toeplitz matrix with these first coefficients, 0 after them: not negative, not
-/// increasing.
+/// Returns the sensitivity of the Toeplitz matrix whose first column is `coefficients` followed by zeros. The
+/// coefficients must be non-negative and non-increasing.
 pub(crate) fn sensitivity_of(coefficients: &[f64], participation: Participation) -> f64 {
     let rounds = participation.rounds.get() as usize;
     let mut sum = vec![0.0; rounds];
@@ -223,7 +224,7 @@ pub(crate) fn sensitivity_of(coefficients: &[f64], participation: Participation)
     sum.iter().map(|x| x * x).sum::<f64>().sqrt()
 }
 
-/// Coefficients of the inverse power series; the first one given is 1.
+/// Returns the coefficients of the reciprocal of a power series whose first coefficient is 1.
 fn inverse(series: &[f64]) -> Vec<f64> {
     let mut inverse: Vec<f64> = Vec::with_capacity(series.len());
     for t in 0..series.len() {
@@ -233,7 +234,8 @@ fn inverse(series: &[f64]) -> Vec<f64> {
     inverse
 }
 
-/// μ of Gaussian differential privacy of a correlated mechanism, per norm moved; `None` for others.
+/// Returns the Gaussian DP parameter μ of a correlated mechanism for a change of one clipping norm, or `None`
+/// for other mechanisms.
 pub(crate) fn correlated_mu(mechanism: &Mechanism) -> Option<f64> {
     match mechanism {
         Mechanism::Correlated { noise_multiplier, strategy } => {

@@ -1,5 +1,5 @@
-//! Trade-off functions (Dong, Roth and Su 2022): the least type II error of telling two neighbouring
-//! data sets apart, for each type I error.
+//! Trade-off functions (Dong, Roth and Su 2022). For each type I error, they give the smallest type II error
+//! of a test that distinguishes two neighbouring datasets.
 
 use crate::{
     Probability,
@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// `G_μ(a) = Φ(Φ⁻¹(1 − a) − μ)` for a type I error `a` from 0 to 1 (definition 2.6).
+/// Returns `G_μ(a) = Φ(Φ⁻¹(1 − a) − μ)` for a type I error `a` from 0 to 1 (definition 2.6).
 pub fn gaussian(mu: Mu, a: f64) -> f64 {
     if a <= 0.0 {
         return 1.0;
@@ -21,13 +21,15 @@ pub fn gaussian(mu: Mu, a: f64) -> f64 {
     normal_cdf(-normal_quantile(a) - mu.get())
 }
 
-/// `C_q(G_μ)`: Poisson sampling with probability `q` before a Gaussian mechanism, for both neighbours
-/// (theorem 4.2). `f_q = q·G_μ + (1 − q)(1 − a)` until its slope is −1, a line of that slope, and its
-/// inverse after.
+/// Returns `C_q(G_μ)` at `a`: the trade-off of a Gaussian mechanism with Poisson sampling rate `q`, covering
+/// both addition and removal (theorem 4.2).
+///
+/// The curve follows `f_q = q·G_μ + (1 − q)(1 − a)` until its slope is −1, then a straight line with that
+/// slope, and then the inverse of `f_q`.
 pub fn sampled_gaussian(rate: Probability, mu: Mu, a: f64) -> f64 {
     let q = rate.get();
     let sampled = |a: f64| q * gaussian(mu, a) + (1.0 - q) * (1.0 - a);
-    // G_μ has the slope −1 at its fixed point Φ(−μ/2), and so has f_q.
+    // G_μ has slope −1 at its fixed point Φ(−μ/2), and so does f_q.
     let turn = normal_cdf(-0.5 * mu.get());
     let end = sampled(turn);
     if a <= turn {
@@ -39,8 +41,8 @@ pub fn sampled_gaussian(rate: Probability, mu: Mu, a: f64) -> f64 {
     }
 }
 
-/// The trade-off function that points `(ε, δ)` of a privacy profile prove:
-/// `max(0, 1 − δ − e^ε a, e^{−ε}(1 − δ − a))` over all of them (proposition 2.5).
+/// Returns the trade-off at `a` implied by points `(ε, δ)` of a privacy profile: the maximum of `max(0, 1 − δ
+/// − e^ε a, e^{−ε}(1 − δ − a))` over all points (proposition 2.5).
 pub fn from_profile(profile: &[(f64, f64)], a: f64) -> f64 {
     let line = |(epsilon, delta): &(f64, f64)| {
         (1.0 - delta - epsilon.exp() * a).max((-epsilon).exp() * (1.0 - delta - a))
@@ -70,7 +72,7 @@ mod tests {
         assert!(ERRORS.iter().all(|a| (gaussian(none, *a) - (1.0 - a)).abs() < 1e-12));
     }
 
-    /// Each point of the privacy profile, which other code computes, is a tangent.
+    /// Each point of the independently computed privacy profile must give a tangent to the curve.
     #[test]
     fn points_of_the_profile_touch_the_curve() {
         let (z, rate) = (0.8, Probability::new(0.2).unwrap());

@@ -1,4 +1,4 @@
-//! Calibration: from a budget to the noise or the number of rounds, with whichever accountant is best.
+//! Calibration: finds the noise multiplier or the number of rounds that fits a privacy budget.
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::CalibrationPlan as Plan;
@@ -13,26 +13,26 @@ use crate::{
 /// A run with Gaussian noise in every round.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct GaussianRun {
-    /// Unit of privacy.
+    /// Whether the guarantee protects a record or a client.
     pub unit: Unit,
-    /// Change to the data that must not be noticed.
+    /// Definition of neighbouring datasets.
     pub adjacency: Adjacency,
-    /// Participants of a round.
+    /// How each round's participants are sampled.
     pub sampling: Sampling,
     /// Number of rounds.
     pub rounds: NonZeroU64,
 }
 
-/// Why there is no answer.
+/// Why calibration failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum CalibrationError {
-    /// The plan makes no sense.
+    /// The ledger does not support the planned event.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
-    /// No noise within the bounds of a multiplier suffices.
+    /// No valid noise multiplier meets the budget.
     #[error("no noise multiplier keeps to the budget: {0}")]
     Noise(#[from] ParameterError),
-    /// Not even one round fits.
+    /// A single round already exceeds the budget.
     #[error("one round alone costs ε = {}, above the budget", Short(*.epsilon))]
     NotOneRound {
         /// ε of one round.
@@ -41,10 +41,10 @@ pub enum CalibrationError {
 }
 
 impl GaussianRun {
-    /// The ledger of the plan with this noise.
+    /// Returns the ledger that this run would produce with `noise_multiplier`.
     ///
     /// # Errors
-    /// If the sampling is not covered for the adjacency.
+    /// Fails if the sampling scheme is not supported with the adjacency.
     pub fn ledger(&self, noise_multiplier: NoiseMultiplier) -> Result<Ledger, LedgerError> {
         let mut ledger = Ledger::new(self.unit, self.adjacency);
         let mechanism = Mechanism::Gaussian { noise_multiplier };
@@ -52,20 +52,21 @@ impl GaussianRun {
         Ok(ledger)
     }
 
-    /// The least noise multiplier, up to a relative 1e-5, that keeps the plan within the budget.
+    /// Returns the smallest noise multiplier that keeps the run within `budget`, to a relative tolerance of
+    /// 1e-5.
     ///
     /// # Errors
-    /// If the plan makes no sense or no multiplier suffices.
+    /// Fails if the run is invalid or no multiplier is large enough.
     pub fn noise(&self, budget: Budget) -> Result<NoiseMultiplier, CalibrationError> {
         noise(budget, None, |z| Ok(self.ledger(z)?))
     }
 }
 
-/// The least noise multiplier, up to a relative 1e-5, with which the ledger of a run keeps to the budget
-/// by this accountant, or by the best one.
+/// Returns the smallest noise multiplier for which `ledger` stays within `budget`, to a relative tolerance of
+/// 1e-5. Uses the given accountant, or the tightest one if `accountant` is `None`.
 ///
 /// # Errors
-/// If `ledger` fails or no multiplier suffices.
+/// Fails if `ledger` fails or no multiplier is large enough.
 pub fn noise(
     budget: Budget,
     accountant: Option<Accountant>,
@@ -75,7 +76,7 @@ pub fn noise(
         Some(accountant) => Quick { accountant, only: true },
         None => Quick::for_ledger(&ledger(NoiseMultiplier::new(1.0)?)?, budget.delta()),
     };
-    // ln ε over the budget, falling in ln z.
+    // ln(ε / budget) as a function of ln z. It is decreasing.
     let excess = |ln_z: f64| -> Result<f64, CalibrationError> {
         let ledger = ledger(NoiseMultiplier::new(ln_z.exp())?)?;
         Ok((ask.epsilon(&ledger, budget.delta()).clamp(1e-12, 1e12) / budget.epsilon()).ln())
@@ -92,16 +93,16 @@ pub fn noise(
     while above <= 0.0 {
         (high, below) = (low, above);
         low -= 1.0;
-        // Less noise than any multiplier holds is never needed.
+        // Stop at the smallest valid multiplier.
         let Ok(found) = excess(low) else { break };
         above = found;
     }
     while high - low > 1e-5 {
-        // Regula falsi, kept away from the ends so that both move.
+        // Regula falsi, clamped away from the ends of the bracket so that both ends move.
         let guess = low + (high - low) * (above / (above - below)).clamp(0.02, 0.98);
         let guess = if guess.is_finite() { guess } else { f64::midpoint(low, high) };
         let value = excess(guess)?;
-        // The root is near: step over it.
+        // The root is close, so step just past it to narrow the bracket from the other side.
         let past = if value > 0.0 {
             (low, above) = (guess, value);
             (guess + 4e-6 + 1.05 * (high - guess) * (value / (value - below)).max(0.0)).min(high)
@@ -112,7 +113,8 @@ pub fn noise(
         let there = excess(past)?;
         if there > 0.0 { (low, above) = (past, there) } else { (high, below) = (past, there) }
     }
-    // A gate asks for the best accountant anew, which at this noise may be another one with a slightly larger ε.
+    // The budget gate selects the tightest accountant again. At this noise level it may select another one
+    // with a slightly larger ε.
     while accountant.is_none() {
         let planned = ledger(NoiseMultiplier::new(high.exp())?)?;
         let ratio = report::epsilon(&planned, budget.delta(), 1).epsilon / budget.epsilon();
@@ -124,7 +126,7 @@ pub fn noise(
     Ok(NoiseMultiplier::new(high.exp())?)
 }
 
-/// The accountant that answered once, so that those which cannot are not asked over and over.
+/// Caches the accountant that succeeded first, so that the search does not keep retrying inapplicable ones.
 struct Quick {
     accountant: Accountant,
     only: bool,
@@ -142,11 +144,11 @@ impl Quick {
     }
 }
 
-/// The largest number of applications of `event` that the budget allows after what `ledger` holds, by
-/// this accountant, or by the best one.
+/// Returns how many more times `event` can be added to `ledger` within `budget`. Uses the given accountant,
+/// or the tightest one if `accountant` is `None`.
 ///
 /// # Errors
-/// If the event makes no sense in the ledger or not one application fits.
+/// Fails if the ledger does not support the event, or if a single application exceeds the budget.
 pub fn rounds(
     ledger: &Ledger,
     event: &Event,
@@ -167,7 +169,7 @@ pub fn rounds(
     }
     let fits =
         |n: u64| NonZeroU64::new(n).is_some_and(|n| cost(n).is_ok_and(|epsilon| epsilon <= budget.epsilon()));
-    // Doublings up to 2^53, beyond which a count is not exact.
+    // Double up to 2^53, beyond which an `f64` count is not exact.
     let doublings = (1..53).take_while(|power| fits(1 << power)).count();
     let mut low = 1_u64 << doublings;
     let mut high = 2_u64 << doublings;

@@ -1,12 +1,13 @@
-//! The privacy profile by integration in the complex plane: exact up to a quadrature error that is
-//! estimated and must be below 1e-7.
+//! The contour accountant, which computes the privacy profile by integration in the complex plane. It is
+//! exact up to a quadrature error, which is estimated and must be below 1e-7.
 //!
-//! Its cost does not depend on the number of rounds, and nothing is put on a grid. It needs that the
-//! loss's transform decays along the line, which it does not for a loss that takes isolated values
-//! only, nor for few rounds with few participations; then it says so.
+//! Its cost does not depend on the number of rounds, and it does not discretise the privacy loss. It requires
+//! the transform of the loss to decay along the contour. That fails for purely discrete losses, and for few
+//! rounds with few participations. The accountant then returns an error early, and the PLD accountant takes
+//! over.
 //!
-//! Where the transform does not decay, the attempt ends early and the grid answers. Of the two directions the
-//! one that does not matter is ruled out by one moment at the other's saddle.
+//! Of the two directions (adding and removing a unit), the weaker one is ruled out by a single moment bound
+//! at the other's saddle point.
 
 use super::{report::Refusal, saddle::Saddle};
 use crate::{
@@ -15,20 +16,20 @@ use crate::{
     numeric::complex::Complex,
 };
 
-/// Factor by which ε is enlarged, as a bound on the quadrature error.
+/// Relative margin added to ε to cover the quadrature error.
 const MARGIN: f64 = 1e-6;
 
-/// A way to integrate.
+/// Quadrature settings for one integration attempt.
 #[derive(Debug, Clone, Copy)]
 struct Attempt {
-    /// Share of δ that is spent on tails that are cut off. A cut shows as a slow decay along the line when
-    /// few rounds are composed; without one, an unlikely loss governs the saddle when many are.
+    /// Fraction of δ spent on truncated tails. With few rounds, truncation slows the decay along the contour.
+    /// With many rounds and no truncation, an unlikely loss dominates the saddle point.
     lost: f64,
-    /// Whether nodes spread like a hyperbolic sine, for an integrand that decays slowly. Even ones suit
-    /// one that oscillates before it decays: their error is `δ` at multiples of `2π/step` from ε, tilted
-    /// by the saddle.
+    /// Whether nodes use sinh spacing, which suits a slowly decaying integrand. Uniform spacing suits an
+    /// integrand that oscillates before it decays. Its aliasing error is the tilted `δ` at multiples of
+    /// `2π/step` from ε.
     spread: bool,
-    /// Distance of nodes near the saddle, in units of the peak's width.
+    /// Node spacing near the saddle point, in peak widths.
     step: f64,
 }
 
@@ -42,18 +43,19 @@ const ATTEMPTS: [Attempt; 7] = [
     Attempt { lost: 0.0, spread: true, step: 0.025 },
 ];
 
-/// Number of sines after which an attempt is given up.
+/// Number of sine evaluations after which an attempt is abandoned.
 const MOST_WORK: usize = 1_500_000;
-/// Distance from the peak, in its widths, and the share of the peak (a logarithm) that the integrand must be below
-/// there: one that is not decays like `1/s²` only, and never far enough.
+/// Early exit test: a distance from the peak in peak widths, and the log of the relative height that the
+/// integrand must be below at that distance. An integrand that fails decays only like `1/s²`, which is too
+/// slow.
 const EARLY: (f64, f64) = (40.0, -9.0);
-/// Widths of the peak after which an attempt is given up in any case.
+/// Distance from the peak, in peak widths, at which an attempt is always abandoned.
 const FARTHEST: f64 = 500.0;
 
-/// The least ε ≥ 0 with `δ(ε) ≤ delta`, for groups of `group` units.
+/// Returns the smallest ε ≥ 0 with `δ(ε) ≤ delta`, for groups of `group` units.
 ///
 /// # Errors
-/// If an event has no dominating pair, `delta` is 0, or the integral does not converge.
+/// Fails if an event has no dominating pair, `delta` is 0, or the integral does not converge.
 pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> {
     if delta <= 0.0 {
         return Err(Refusal::DeltaZero);
@@ -76,10 +78,10 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> 
     })
 }
 
-/// `δ(ε)` for groups of `group` units.
+/// Returns `δ(ε)` for groups of `group` units.
 ///
 /// # Errors
-/// As [`epsilon`].
+/// Fails in the same cases as [`epsilon`].
 pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
     let bound = super::rdp::delta(ledger, epsilon, group)?;
     first(|attempt| {
@@ -93,7 +95,7 @@ pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> 
     })
 }
 
-/// The first attempt that converges.
+/// Tries each quadrature setting in turn and returns the first result that converges.
 fn first(ask: impl Fn(Attempt) -> Result<f64, Refusal>) -> Result<f64, Refusal> {
     for attempt in ATTEMPTS {
         let answer = ask(attempt);
@@ -112,20 +114,21 @@ fn composition(ledger: &Ledger, group: u32, lost: f64) -> Result<Composition, Re
     Ok(composition)
 }
 
-/// The lines of all parts through a real `t`, fine enough for this oscillation.
+/// Returns a moment evaluator for each event along the vertical line through `t`, accurate up to
+/// `oscillation`.
 fn verticals(composition: &Composition, t: f64, oscillation: f64) -> Vec<Vertical> {
     composition.points(t, oscillation).iter().map(|points| Vertical::new(points, t)).collect()
 }
 
-/// The integrand without `e^{-sε}` along a vertical line.
+/// Samples of the integrand along a vertical contour, without the factor `e^{-sε}`.
 struct Line {
     nodes: Vec<(Complex, Complex)>,
     weights: Vec<f64>,
 }
 
 impl Line {
-    /// Nodes at `s = saddle + i·scale·y`, until the integrand is e^-24 of its peak: below that, the
-    /// tails that were cut off show.
+    /// Places nodes at `s = saddle + i·scale·y` until the integrand falls to e^-24 of its peak. Below that
+    /// level, the truncated tails dominate.
     fn through(
         composition: &Composition,
         direction: Direction,
@@ -148,8 +151,8 @@ impl Line {
             let s = Complex::new(saddle.s, y * scale);
             let im = if direction == Direction::Remove { s.im } else { -s.im };
             let mut value = Complex::ZERO - s.ln() - (s + Complex::real(1.0)).ln();
-            // The size of a transform that does not decay may dip and come back: it counts with the bound
-            // that it has on the real axis.
+            // The magnitude of a non-decaying transform can dip and rise again, so use its bound on the real
+            // axis.
             let mut size = value.re + stretch.ln();
             for (points, (loss, count)) in points.iter().zip(&composition.parts) {
                 let part = points.ln_moment(im).scale(*count);
@@ -173,8 +176,8 @@ impl Line {
         Err(Refusal::NotConverged)
     }
 
-    /// `δ(ε)`, and its difference to the sum over every other node with what may be rounded: off the saddle
-    /// of ε large terms cancel.
+    /// Returns `δ(ε)` and an error estimate. The estimate is the difference from the sum over every second
+    /// node, plus a rounding term, because large terms cancel away from the saddle point of ε.
     fn sum(&self, epsilon: f64) -> (f64, f64) {
         let mut all = 0.0;
         let mut even = 0.0;
@@ -194,14 +197,14 @@ impl Line {
         weighted.map(move |((s, value), weight)| (*value - s.scale(epsilon)).exp().scale(*weight))
     }
 
-    /// `δ(ε)` and its derivative.
+    /// Returns `δ(ε)` and its derivative.
     fn delta(&self, epsilon: f64) -> Result<(f64, f64), Refusal> {
         let value: f64 = self.terms(epsilon).map(|term| term.re).sum();
         let slope = self.terms(epsilon).zip(&self.nodes).map(|(term, (s, _))| -(term * *s).re).sum();
         if value > 0.0 { Ok((value, slope)) } else { Err(Refusal::NotConverged) }
     }
 
-    /// The ε ≥ 0 with `δ(ε) = delta`, by Newton's method on ln δ, which is nearly linear.
+    /// Solves `δ(ε) = delta` for ε ≥ 0 with Newton's method on ln δ, which is nearly linear.
     fn epsilon(&self, delta: f64, guess: f64) -> Result<f64, Refusal> {
         let mut epsilon = guess.max(0.0);
         for _ in 0..60 {

@@ -1,25 +1,26 @@
-//! Privacy filters: they stop a run in time, also if its parameters are chosen after seeing earlier outputs.
+//! Privacy filters, which enforce a budget even when a run's parameters are chosen adaptively from earlier
+//! outputs.
 //!
-//! The contour and the grid assume a schedule that was fixed in advance. A filter does not: it fixes a
-//! bound on the sum before the run and refuses the release that would exceed it (Rogers, Roth,
-//! Ullman and Vadhan 2016). For one Rényi order chosen beforehand, and for ρ of zCDP, the sum of the
-//! costs is such a bound (Feldman and Zrnic 2021, theorem 4.3; Whitehouse et al. 2023, theorem 1).
+//! The contour and PLD accountants assume a schedule that is fixed in advance. A filter instead fixes a bound
+//! on the total cost before the run, and rejects any release that would exceed it (Rogers, Roth, Ullman and
+//! Vadhan 2016). Summing costs is valid for a single Rényi order chosen in advance, and for the ρ of zCDP
+//! (Feldman and Zrnic 2021, theorem 4.3; Whitehouse et al. 2023, theorem 1).
 
 use serde::{Deserialize, Serialize};
 
 use super::{rdp, report::Refusal, zcdp};
 use crate::{Budget, Event, Ledger, ParameterError, numeric::search::bisect, parameters::require};
 
-/// Measure of cost that a filter adds up.
+/// The measure of privacy cost that a filter sums.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", try_from = "RawMeasure")]
 pub enum Measure {
-    /// The Rényi divergence of one order.
+    /// The Rényi divergence at one fixed order.
     Renyi {
-        /// α, above 1.
+        /// The Rényi order α, above 1 and below 1e6.
         order: f64,
     },
-    /// ρ of zCDP, which sampling does not amplify.
+    /// The parameter ρ of zero-concentrated DP (zCDP), which does not benefit from sampling.
     Concentrated,
 }
 
@@ -48,12 +49,12 @@ impl Measure {
         require(order > 1.0 && order < 1e6, "order", order, "a number above 1, below 1e6")
     }
 
-    /// The measure that suits Gaussian noise at this budget: the order `1 + √(ln(1/δ)/ρ)` for the ρ of zCDP
-    /// that the budget allows. A function of the budget alone, for whoever does not know what will be asked
-    /// for.
+    /// Returns the Rényi order that suits Gaussian noise at this budget: `1 + √(ln(1/δ)/ρ)`, where ρ is the
+    /// zCDP cost that the budget allows. It depends only on the budget, so it can be used when future
+    /// releases are unknown.
     ///
     /// # Errors
-    /// If δ is 0.
+    /// Fails if δ is 0.
     pub fn of(budget: Budget) -> Result<Self, ParameterError> {
         let epsilon = budget.epsilon();
         let delta = budget.delta();
@@ -71,7 +72,7 @@ impl Measure {
     }
 }
 
-/// A bound on the sum of the costs of all releases.
+/// A privacy filter: a bound on the total cost of all releases.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Filter {
     measure: Measure,
@@ -82,65 +83,65 @@ pub struct Filter {
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 #[error("the release would bring the cost to {cost}, above the bound {bound}")]
 pub struct Exceeded {
-    /// Sum with the release.
+    /// Total cost including the release.
     pub cost: f64,
-    /// Bound on the sum.
+    /// The filter's bound on the total cost.
     pub bound: f64,
 }
 
-/// Why a filter makes no decision, or a negative one.
+/// Why a filter rejected a release or could not evaluate it.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum FilterError {
-    /// The budget is spent.
+    /// The release would exceed the budget.
     #[error(transparent)]
     Exceeded(#[from] Exceeded),
     /// The cost of an event is not known in this measure.
     #[error("the cost of an event is not known: {0}")]
     Unknown(#[from] Refusal),
-    /// No filter has such parameters.
+    /// The filter's parameters are invalid.
     #[error(transparent)]
     Parameter(#[from] ParameterError),
 }
 
 impl Filter {
-    /// The largest sum whose conversion stays within the budget.
+    /// Creates a filter whose bound is the largest total cost that converts to an (ε, δ) within `budget`.
     ///
     /// # Errors
-    /// If δ is 0, the order is not above 1, or the budget is too small for any release.
+    /// Fails if δ is 0, the order is not above 1, or the budget is too small for any release.
     pub fn new(budget: Budget, measure: Measure) -> Result<Self, ParameterError> {
         let epsilon = budget.epsilon();
         let delta = budget.delta();
         require(delta > 0.0, "delta", delta, "a number above 0, for a filter")?;
         measure.check()?;
         let (bound, _) = bisect(0.0, epsilon + 1e3, 200, |cost| measure.epsilon(cost, delta) <= epsilon);
-        // Below that only the total variation bounds ε: no release has so small a cost.
+        // Below this level only the total variation bound applies, and no real release costs so little.
         let useful = bound > 4.0 * delta * delta;
         require(useful, "epsilon", epsilon, "an ε that this order reaches at this δ")?;
         Ok(Self { measure, bound })
     }
 
-    /// The order that suits a planned ledger best at δ: choose it before the run.
+    /// Returns the Rényi order that minimises ε for a planned ledger. It must be chosen before the run.
     ///
     /// # Errors
-    /// If no bound is known for an event.
+    /// Fails if no bound is known for an event.
     pub fn best_order(planned: &Ledger, delta: f64) -> Result<Measure, Refusal> {
         rdp::epsilon(planned, delta, 1).map(|best| Measure::Renyi { order: best.order })
     }
 
-    /// ε of a sum at δ, by this measure alone.
+    /// Converts a total cost in the filter's measure to ε at `delta`.
     pub fn epsilon(self, cost: f64, delta: f64) -> f64 {
         if cost <= 0.0 { 0.0 } else { self.measure.epsilon(cost, delta).max(0.0) }
     }
 
-    /// The bound on the sum.
+    /// Returns the bound on the total cost.
     pub fn bound(self) -> f64 {
         self.bound
     }
 
-    /// The cost of a ledger.
+    /// Returns the total cost of `ledger` in the filter's measure.
     ///
     /// # Errors
-    /// If it is not known for an event.
+    /// Fails if the cost of an event is not known.
     pub fn cost(self, ledger: &Ledger) -> Result<f64, Refusal> {
         match self.measure {
             Measure::Renyi { order } => rdp::divergence(ledger, order, 1),
@@ -148,10 +149,10 @@ impl Filter {
         }
     }
 
-    /// Whether `event` may follow what the ledger holds.
+    /// Checks that `event` can be added to `ledger` without exceeding the bound.
     ///
     /// # Errors
-    /// If it may not, or its cost is not known.
+    /// Fails if it would exceed the bound or its cost is not known.
     pub fn admit(self, ledger: &Ledger, event: &Event) -> Result<(), FilterError> {
         let mut next = ledger.clone();
         if next.record(event.clone()).is_err() {
@@ -176,8 +177,8 @@ mod tests {
         Event { mechanism, sampling, count: NonZeroU64::MIN }
     }
 
-    /// Each event is chosen by looking at how much is left: the sum still never exceeds the bound, and the
-    /// bound is reached.
+    /// Each event is chosen adaptively from the remaining budget. The total cost must reach the bound but
+    /// never exceed it.
     #[test]
     fn a_chooser_that_sees_what_is_left_cannot_exceed_the_bound() {
         let budget = Budget::new(3.0, 1e-6).unwrap();
@@ -215,7 +216,7 @@ mod tests {
         }
         let pure = Budget::new(3.0, 0.0).unwrap();
         assert_eq!(Filter::new(pure, Measure::Concentrated).unwrap_err().parameter, "delta");
-        // At order 2 and this δ no ε below 13 can be stated at all.
+        // At order 2 and this δ, the conversion cannot give any ε below 13.
         let low = Budget::new(0.1, 1e-6).unwrap();
         assert_eq!(Filter::new(low, Measure::Renyi { order: 2.0 }).unwrap_err().parameter, "epsilon");
         let mut planned = Ledger::new(Unit::Client, Adjacency::ZeroOut);

@@ -1,7 +1,7 @@
 //! Gaussian differential privacy in closed form (Dong, Roth and Su 2022; Balle and Wang 2018).
 //!
-//! A ledger that holds Gaussian mechanisms on everyone only is one Gaussian mechanism, and its ε is
-//! exact: no other accountant can do better.
+//! Gaussian mechanisms without subsampling compose to a single Gaussian mechanism. The ε of such a ledger is
+//! exact, so no other accountant can improve on it.
 
 use crate::{
     Ledger, Mechanism, NoiseMultiplier, ParameterError, Sampling,
@@ -12,7 +12,7 @@ use crate::{
     strategy::correlated_mu,
 };
 
-/// Below this μ the difference of two logarithms would lose digits that ε needs: it is integrated.
+/// Below this μ, the difference of two logarithms loses too much precision, so it is computed as an integral.
 const SMALL: f64 = 1e-3;
 /// Gauss–Legendre nodes and weights on [−1, 1].
 const GAUSS_3: [(f64, f64); 3] = [
@@ -21,42 +21,42 @@ const GAUSS_3: [(f64, f64); 3] = [
     (0.774_596_669_241_483_4, 0.555_555_555_555_555_6),
 ];
 
-/// The derivative of ln Φ.
+/// Returns the derivative of ln Φ.
 fn hazard(x: f64) -> f64 {
     (-0.5 * x * x - LN_SQRT_TAU - ln_normal_cdf(x)).exp()
 }
 
-/// μ of a Gaussian mechanism: its trade-off function is `G_μ(a) = Φ(Φ⁻¹(1 − a) − μ)`.
+/// The parameter μ of Gaussian differential privacy, with trade-off function `G_μ(a) = Φ(Φ⁻¹(1 − a) − μ)`.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub struct Mu(f64);
 
 impl Mu {
-    /// A finite number from 0.
+    /// Validates and wraps `mu`.
     ///
     /// # Errors
-    /// If it is not.
+    /// Fails if `mu` is negative or not finite.
     pub fn new(mu: f64) -> Result<Self, ParameterError> {
         crate::parameters::require(mu.is_finite() && mu >= 0.0, "mu", mu, "a finite number from 0")?;
         Ok(Self(mu))
     }
 
-    /// μ.
+    /// Returns μ as a number.
     pub fn get(self) -> f64 {
         self.0
     }
 
-    /// Several mechanisms in a row: `√Σ μ²` (Dong, Roth and Su 2022, corollary 3.3).
+    /// Composes several mechanisms as `√Σ μ²` (Dong, Roth and Su 2022, corollary 3.3).
     pub fn composed(parts: &[Self]) -> Self {
         Self(parts.iter().map(|mu| mu.0 * mu.0).sum::<f64>().sqrt())
     }
 
-    /// μ for groups of `size` units (theorem 2.14).
+    /// Returns μ for groups of `size` units (theorem 2.14).
     #[must_use]
     pub fn group(self, size: u32) -> Self {
         Self(self.0 * f64::from(size))
     }
 
-    /// The privacy profile `δ(ε) = Φ(−ε/μ + μ/2) − e^ε Φ(−ε/μ − μ/2)` (corollary 2.13).
+    /// Returns the privacy profile `δ(ε) = Φ(−ε/μ + μ/2) − e^ε Φ(−ε/μ − μ/2)` (corollary 2.13).
     pub fn delta(self, epsilon: f64) -> f64 {
         self.ln_delta(epsilon).exp()
     }
@@ -80,7 +80,7 @@ impl Mu {
         upper + (-(epsilon - gap).exp_m1()).ln()
     }
 
-    /// The least ε ≥ 0 with `δ(ε) ≤ delta`; infinite for δ = 0 and μ > 0.
+    /// Returns the smallest ε ≥ 0 with `δ(ε) ≤ delta`. It is infinite if δ = 0 and μ > 0.
     pub fn epsilon(self, delta: f64) -> f64 {
         if self.0 == 0.0 || delta >= self.delta(0.0) {
             return 0.0;
@@ -93,8 +93,8 @@ impl Mu {
     }
 }
 
-/// μ of a ledger of Gaussian mechanisms on everyone for groups of `group` units, or `None` if it
-/// holds anything else.
+/// Returns the ledger's μ for groups of `group` units, or `None` unless all events are Gaussian mechanisms
+/// without subsampling.
 pub fn mu(ledger: &Ledger, group: u32) -> Option<Mu> {
     let mut square = 0.0;
     for (event, count) in ledger.merged() {
@@ -110,11 +110,11 @@ pub fn mu(ledger: &Ledger, group: u32) -> Option<Mu> {
     Some(Mu(square.sqrt() * ledger.adjacency().moves() * f64::from(group)))
 }
 
-/// The least noise multiplier of one Gaussian mechanism for `(epsilon, delta)` when one contribution
-/// is added or removed (Balle and Wang 2018, algorithm 1).
+/// Returns the smallest noise multiplier with which one Gaussian mechanism meets `budget` under add/remove
+/// adjacency (Balle and Wang 2018, algorithm 1).
 ///
 /// # Errors
-/// If no multiplier within the bounds of [`NoiseMultiplier`] suffices or is needed.
+/// Fails if the required multiplier is outside the bounds of [`NoiseMultiplier`].
 pub fn noise(budget: crate::Budget) -> Result<NoiseMultiplier, ParameterError> {
     let short = |ln_z: f64| Mu((-ln_z).exp()).delta(budget.epsilon()) > budget.delta();
     let (_, ln_z) = bisect(1e-3_f64.ln(), 1e9_f64.ln(), 200, short);

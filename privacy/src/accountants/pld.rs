@@ -1,10 +1,12 @@
-//! The privacy loss distribution on a grid: an upper bound by construction.
+//! The privacy loss distribution (PLD) accountant. Its discretisation gives an upper bound by construction.
 //!
-//! Each cell's mass under both distributions is moved to the two grid points around it such that
-//! both masses are kept ("connect the dots", Doroshenko, Ghazi, Kamath, Kumar and Manurangsi 2022),
-//! in a form that sums positive terms only. Before the Fourier transform the masses are tilted by
-//! `e^{θl}` with θ at the saddle, so that the rounding of the transform is small against δ however
-//! small δ is; an untilted transform returned a δ below the truth, and negative ones.
+//! Each cell's mass is split between the two adjacent grid points so that its mass under both distributions
+//! is preserved ("connect the dots", Doroshenko, Ghazi, Kamath, Kumar and Manurangsi 2022). The computation
+//! sums only positive terms.
+//!
+//! Before the Fourier transform, the masses are exponentially tilted by `e^{θl}`, with θ at the saddle point.
+//! This keeps the transform's rounding error small relative to δ, however small δ is. Without the tilt, the
+//! computed δ can be too low or even negative.
 
 use super::{report::Refusal, saddle::Saddle};
 use crate::{
@@ -15,29 +17,29 @@ use crate::{
 };
 use std::ops::Range;
 
-/// Bound of everything that is rounded or cut, relative to δ.
+/// Margin for all rounding and truncation errors, relative to δ.
 const MARGIN: f64 = 1e-8;
-/// −ln of the tilted mass that may lie outside the window.
+/// Negative logarithm of the tilted mass that may lie outside the window.
 const OUTSIDE: f64 = 34.0;
-/// Most that the grid may raise `ln δ`: it raises the mass outside the window about as much, which comes
-/// back at the other end and counts for less than it is.
+/// Maximum amount by which discretisation may raise `ln δ`. It raises the mass outside the window similarly,
+/// and that mass wraps around in the FFT and is undercounted.
 const MOST_RAISED: f64 = 8.0;
-/// How far the rounding of the transform may move the sum of the tilted masses from 1.
+/// Maximum deviation of the total tilted mass from 1 that FFT rounding may cause.
 const DRIFT: f64 = 1e-6;
-/// Tilted mass, of 1 in all, that rounding in a transform may lose for each event.
+/// Fraction of the tilted mass that FFT rounding may lose per event.
 const ROUNDING: f64 = 1e-15;
-/// Share of δ that is spent on tails that are cut off: with fewer of the very unlikely, very large losses the
-/// grid is finer, and ε grows by about a millionth.
+/// Fraction of δ spent on truncated tails. Dropping very large, very unlikely losses allows a finer grid, and
+/// raises ε by about one part in a million.
 const TAILS: f64 = 1e-6;
-/// How far the grid may move ε, relative to it.
+/// Target for the relative error in ε caused by discretisation.
 const FINE: f64 = 3e-4;
 const FEWEST_BITS: u32 = 14;
 const MOST_BITS: u32 = 21;
 
-/// The least ε ≥ 0 with `δ(ε) ≤ delta`, for groups of `group` units.
+/// Returns the smallest ε ≥ 0 with `δ(ε) ≤ delta`, for groups of `group` units.
 ///
 /// # Errors
-/// If an event has no dominating pair, or `delta` is 0.
+/// Fails if an event has no dominating pair, or `delta` is 0.
 pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> {
     if delta <= 0.0 {
         return Err(Refusal::DeltaZero);
@@ -63,10 +65,10 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> 
     Ok(worst)
 }
 
-/// `δ(ε)` for groups of `group` units.
+/// Returns `δ(ε)` for groups of `group` units.
 ///
 /// # Errors
-/// If an event has no dominating pair.
+/// Fails if an event has no dominating pair.
 pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
     if ledger.events().is_empty() {
         return Ok(0.0);
@@ -81,24 +83,24 @@ pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> 
     })
 }
 
-/// The tilted distribution of the loss of the whole ledger.
+/// The tilted, discretised privacy loss distribution of the whole ledger.
 struct Grid {
-    /// Multiple of the spacing at which `masses` starts.
+    /// Loss at the first element of `masses`, as a multiple of `spacing`.
     start: i64,
     spacing: f64,
-    /// The mass at `l` is `exp(scale − tilt·l)` times this.
+    /// Tilted masses. The true mass at loss `l` is the element times `exp(scale − tilt·l)`.
     masses: Vec<f64>,
     tilt: f64,
     scale: f64,
-    /// Tilted mass that the masses may lack: what lies outside the window, and what the transform rounds.
+    /// Bound on the tilted mass lost outside the window or to FFT rounding.
     missing: f64,
 }
 
 impl Grid {
-    /// A grid that raises `ln δ` by at most `allowed`, or as fine as it may be.
+    /// Builds a grid fine enough to raise `ln δ` by at most `allowed`, or else the finest permitted grid.
     ///
     /// # Errors
-    /// If even the finest is so coarse that the losses may not stay in its window.
+    /// Fails if even the finest grid is so coarse that the losses may leave its window.
     fn of(
         composition: &Composition,
         direction: Direction,
@@ -125,8 +127,8 @@ impl Grid {
         self.masses[index] * (self.scale - self.tilt * self.loss(index)).exp() * (1.0 + MARGIN)
     }
 
-    /// Scans from the largest loss down: `visit` gets an index, the mass above it, and
-    /// `Σ p e^{l_{index+1} − l}` over that mass, until it returns something.
+    /// Scans from the largest loss downwards until `visit` returns a value. `visit` receives an index, the
+    /// mass above that index, and `Σ p e^{l_{index+1} − l}` over that mass.
     fn scan<T>(&self, mut visit: impl FnMut(usize, f64, f64) -> Option<T>) -> Option<T> {
         let decay = (-self.spacing).exp();
         let mut mass = 0.0;
@@ -142,7 +144,8 @@ impl Grid {
         None
     }
 
-    /// The most that the missing mass may add to `δ(ε)`; little if the tilt is that of the saddle of ε.
+    /// Returns the most that the missing mass can add to `δ(ε)`. This is small if the tilt matches the saddle
+    /// point of ε.
     fn beyond(&self, epsilon: f64) -> f64 {
         self.missing * (self.scale - self.tilt * epsilon).exp()
     }
@@ -160,7 +163,8 @@ impl Grid {
             let here = mass - (loss.max(0.0) - next).exp() * weighted;
             if here > rest {
                 let epsilon = next + ((mass - rest) / weighted).ln();
-                // Without mass above it is the rest that decides, and it did not at `next`.
+                // With no mass above this point, only the missing mass matters, and the bound still held at
+                // `next`.
                 return Some(if epsilon.is_finite() { epsilon.clamp(loss.max(0.0), next) } else { next });
             }
             at_zero.then_some(0.0)
@@ -177,15 +181,15 @@ impl Grid {
     }
 }
 
-/// The tilted masses of each part on the grid.
+/// The tilted, discretised loss distribution of each distinct event, before composition.
 struct Cells {
     spacing: f64,
-    /// Multiple of the spacing at which the grid starts.
+    /// Loss at the first grid point, as a multiple of `spacing`.
     start: i64,
     parts: Vec<Vec<Complex>>,
-    /// ln of the moment of the whole ledger at the tilt.
+    /// Logarithm of the whole ledger's moment at the tilt.
     scale: f64,
-    /// Amount by which the grid raised `scale`.
+    /// Amount by which discretisation raised `scale`.
     raised: f64,
 }
 
@@ -200,8 +204,8 @@ impl Cells {
         let t = direction.exponent(saddle.s);
         let one = |points: &Points| points.range().1 - points.range().0;
         let widest = composition.points(t, 0.0).iter().map(one).fold(0.0, f64::max);
-        // Room for the losses at the ends: an event moves them outwards by up to a cell. Where there are
-        // many events, the window does not reach that far.
+        // Leave padding at both ends, because each event can move the extreme losses outwards by one cell.
+        // With many events, the window does not reach the extremes.
         let events: f64 = composition.parts.iter().map(|(_, count)| count + 1.0).sum();
         let room = if events < length as f64 / 8.0 { events } else { 2.0 };
         let spacing = (window.end - window.start).max(widest) / (length as f64 - 2.0 * room - 1.0);
@@ -225,7 +229,7 @@ impl Cells {
     }
 
     fn compose(self, composition: &Composition, tilt: f64) -> Result<Grid, Refusal> {
-        // A raise that is no number is none that is small.
+        // Treat NaN as too large.
         if self.raised.is_nan() || self.raised > MOST_RAISED {
             return Err(Refusal::TooCoarse);
         }
@@ -253,8 +257,8 @@ impl Cells {
     }
 }
 
-/// The losses outside which the tilted law of the ledger has a mass below `e^{-OUTSIDE}`, by Chernoff
-/// bounds.
+/// Returns the range of losses outside which the tilted distribution has a mass below `e^{-OUTSIDE}`, using
+/// Chernoff bounds.
 fn window(composition: &Composition, direction: Direction, saddle: &Saddle) -> Range<f64> {
     let mut low = f64::NEG_INFINITY;
     let mut high = f64::INFINITY;
@@ -266,7 +270,7 @@ fn window(composition: &Composition, direction: Direction, saddle: &Saddle) -> R
         high = high.min((moved(shift) + OUTSIDE) / shift);
         low = low.max((moved(-shift) + OUTSIDE) / -shift);
     }
-    // At least a little room, should the loss take one value only.
+    // Pad the range slightly in case the loss takes only one value.
     let room = 1e-6 * (most - least);
     low.max(least) - room..high.min(most) + room
 }
@@ -274,13 +278,14 @@ fn window(composition: &Composition, direction: Direction, saddle: &Saddle) -> R
 struct Shape {
     spacing: f64,
     tilt: f64,
-    /// ln of the tilted mass of all cells.
+    /// Logarithm of the total tilted mass.
     value: f64,
     direction: Direction,
 }
 
 impl Shape {
-    /// Adds the point with `ln q` and the loss `ln p/q` to the grid points below and above its loss.
+    /// Splits the point with log-probability `ln_q` and privacy loss `ln p/q` between the two adjacent grid
+    /// points.
     fn split(&self, ln_q: f64, loss: f64, masses: &mut [Complex]) {
         let (ln_p, loss) = match self.direction {
             Direction::Remove => (ln_q + loss, loss),

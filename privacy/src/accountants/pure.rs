@@ -1,11 +1,12 @@
-//! Pure differential privacy: ε adds up, and holds at δ = 0 (Dwork and Roth 2014, theorem 3.16).
+//! Pure differential privacy (δ = 0), in which ε adds up under composition (Dwork and Roth 2014, theorem
+//! 3.16).
 
 use crate::{Ledger, Mechanism, Sampling};
 
-/// The sum of the ledger's pure ε for groups of `group` units, or `None` if an event has none.
+/// Returns the ledger's total pure ε for groups of `group` units, or `None` if an event is not pure DP.
 ///
-/// Poisson sampling amplifies to `ln(1 + q(e^ε − 1))` (Balle, Barthe and Gaboardi 2018, theorem 8),
-/// for adding and removing; a replacement is counted without amplification.
+/// Under add/remove adjacency, Poisson sampling amplifies ε to `ln(1 + q(e^ε − 1))` (Balle, Barthe and
+/// Gaboardi 2018, theorem 8). Under replacement, no amplification is applied.
 pub fn epsilon(ledger: &Ledger, group: u32) -> Option<f64> {
     let mut sum = 0.0;
     let moves = ledger.adjacency().moves();
@@ -28,8 +29,8 @@ pub fn epsilon(ledger: &Ledger, group: u32) -> Option<f64> {
     Some(sum * f64::from(group))
 }
 
-/// The (ε, δ) guarantee for a group of `size` units that follows from that for one unit:
-/// `(kε, δ·(e^{kε} − 1)/(e^ε − 1))` (Dwork and Roth 2014, theorem 2.2, summed exactly).
+/// Converts an (ε, δ) guarantee for one unit to one for a group of k = `size` units: `(kε, δ·(e^{kε} −
+/// 1)/(e^ε − 1))` (Dwork and Roth 2014, theorem 2.2, with the sum evaluated exactly).
 pub fn group(epsilon: f64, delta: f64, size: u32) -> (f64, f64) {
     let k = f64::from(size);
     let factor = if epsilon == 0.0 { k } else { (k * epsilon).exp_m1() / epsilon.exp_m1() };

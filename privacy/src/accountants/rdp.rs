@@ -1,7 +1,7 @@
-//! Rényi differential privacy (Mironov 2017): the accountant that needs no analysis of rounding, and
-//! that decides when a run stops.
+//! The Rényi differential privacy accountant (Mironov 2017). It needs no analysis of rounding errors, and it
+//! decides when a run must stop.
 //!
-//! The order is not taken from a list: `ε(α)` has one least point, and it is searched for.
+//! `ε(α)` has a single minimum, so the best order is found by search and not taken from a fixed list.
 
 use super::report::Refusal;
 use crate::{
@@ -15,48 +15,48 @@ use crate::{
     strategy::correlated_mu,
 };
 
-/// Orders closer to 1 are not used: the conversion loses its digits there.
+/// Lower bound on α − 1. Closer to 1, the conversion to ε loses precision.
 const LEAST_LESS_ONE: f64 = 0.01;
 const MOST_LESS_ONE: f64 = 65_536.0;
 
-/// An ε and the order that gives it.
+/// An ε and the Rényi order at which it was obtained.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct AtOrder {
-    /// ε.
+    /// The privacy parameter ε.
     pub epsilon: f64,
-    /// α.
+    /// The Rényi order α.
     pub order: f64,
 }
 
-/// ε at one order (Canonne, Kamath and Steinke 2020, proposition 12): the divergence is that of the
-/// whole ledger.
+/// Converts a ledger's total Rényi divergence at one order to ε (Canonne, Kamath and Steinke 2020,
+/// proposition 12).
 pub fn to_epsilon(divergence: f64, order: f64, delta: f64) -> f64 {
-    // Pinsker's inequality for the total variation: then ε is 0.
+    // If the total variation distance is below δ by a Pinsker-type inequality, ε is 0.
     if delta * delta > -(-divergence).exp_m1() {
         return 0.0;
     }
     divergence + (-1.0 / order).ln_1p() - (delta * order).ln() / (order - 1.0)
 }
 
-/// `ln δ` at one order, by the same proposition.
+/// Converts a Rényi divergence at one order to `ln δ`, by the same proposition.
 pub fn to_ln_delta(divergence: f64, order: f64, epsilon: f64) -> f64 {
     let pinsker = 0.5 * (-(-divergence).exp_m1()).ln();
     let at_order = (order - 1.0) * (divergence - epsilon + (-1.0 / order).ln_1p()) - order.ln();
     at_order.min(pinsker).min(0.0)
 }
 
-/// The divergence of order `order` of the whole ledger for groups of `group` units.
+/// Returns the ledger's total Rényi divergence at `order`, for groups of `group` units.
 ///
 /// # Errors
-/// If no bound is known for an event, or the order is not above 1.
+/// Fails if no bound is known for an event, or the order is not above 1.
 pub fn divergence(ledger: &Ledger, order: f64, group: u32) -> Result<f64, Refusal> {
     Curve::of(ledger, group)?.at(order)
 }
 
-/// The least ε that the conversion gives, over all orders.
+/// Returns the smallest ε over all orders.
 ///
 /// # Errors
-/// If no bound is known for an event, or `delta` is 0.
+/// Fails if no bound is known for an event, or `delta` is 0.
 pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<AtOrder, Refusal> {
     if delta <= 0.0 {
         return Err(Refusal::DeltaZero);
@@ -66,10 +66,11 @@ pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Result<AtOrder, Refus
     Ok(AtOrder { epsilon: epsilon.max(0.0), order })
 }
 
-/// The least ε over the orders of a list, all above 1: for comparison with accountants that use one.
+/// Returns the smallest ε over the given `orders`, all above 1. Use this to compare with accountants that
+/// have a fixed list.
 ///
 /// # Errors
-/// As [`epsilon`].
+/// Fails in the same cases as [`epsilon`].
 pub fn epsilon_of_orders(ledger: &Ledger, delta: f64, orders: &[f64]) -> Result<AtOrder, Refusal> {
     let curve = Curve::of(ledger, 1)?;
     let mut best = AtOrder { epsilon: f64::INFINITY, order: f64::NAN };
@@ -82,27 +83,27 @@ pub fn epsilon_of_orders(ledger: &Ledger, delta: f64, orders: &[f64]) -> Result<
     Ok(best)
 }
 
-/// The least δ for an ε, over all orders.
+/// Returns the smallest δ at `epsilon` over all orders.
 ///
 /// # Errors
-/// If no bound is known for an event.
+/// Fails if no bound is known for an event.
 pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
     let curve = Curve::of(ledger, group)?;
     Ok(curve.least(|divergence, order| to_ln_delta(divergence, order, epsilon)).1.exp())
 }
 
-/// Divergences of a ledger as a function of the order.
+/// A ledger's Rényi divergence as a function of the order.
 pub(crate) struct Curve {
     parts: Vec<(Source, f64)>,
 }
 
-/// Source of an event's divergence.
+/// How an event's Rényi divergence is computed.
 enum Source {
-    /// `rate·α`: every Gaussian mechanism.
+    /// The divergence is `rate·α`, as for Gaussian mechanisms without subsampling.
     Linear(f64),
-    /// A pair of distributions.
+    /// The divergence is computed from a dominating pair of distributions.
     Pair(Loss),
-    /// `ln A_α` for integers α from 2, by interpolation in between.
+    /// `ln A_α` is known for integers α ≥ 2 and interpolated between them.
     Integers(Box<dyn Fn(u32) -> f64>),
 }
 
@@ -123,7 +124,8 @@ impl Curve {
         self.parts.iter().map(|(source, count)| count * source.divergence(order)).sum()
     }
 
-    /// The least value of a function of divergence and order that has one minimum in the order.
+    /// Minimises `value(divergence, order)` over the order, assuming a single minimum. Returns the order and
+    /// the value.
     fn least(&self, value: impl Fn(f64, f64) -> f64) -> (f64, f64) {
         let at = |ln_less: f64| {
             let order = 1.0 + ln_less.exp();
@@ -145,7 +147,8 @@ impl Curve {
         if !self.parts.iter().any(|(source, _)| matches!(source, Source::Integers(_))) {
             return searched;
         }
-        // A minimum of several bounds at whole orders may have several minima.
+        // Bounds at integer orders are minima of several bounds and may have several local minima, so scan
+        // them too.
         let whole = (2..=256).map(|order| (f64::from(order), at(f64::from(order - 1).ln())));
         whole.fold(searched, |best, next| if next.1 < best.1 { next } else { best })
     }
@@ -184,7 +187,7 @@ impl Source {
         Self::bounded(event, far, group)
     }
 
-    /// Mechanisms of which bounds are known, not pairs.
+    /// Handles mechanisms that have divergence bounds but no known dominating pair.
     fn bounded(event: &Event, far: f64, group: u32) -> Result<Self, Refusal> {
         let whole = match event.mechanism.clone() {
             Mechanism::DiscreteGaussian { deviation, sensitivity, .. } => {
@@ -233,16 +236,16 @@ impl Source {
     }
 }
 
-/// `ln A_α` of a Poisson-sampled mechanism with the divergences `whole` (Zhu and Wang 2019, theorems 5
-/// and 8): `tight` says that exchanging the pair changes nothing, as a reflection does for Gaussian
-/// noise on integers.
+/// Returns `ln A_α` of a Poisson-subsampled mechanism whose divergences without sampling are `whole` (Zhu and
+/// Wang 2019, theorems 5 and 8). Set `tight` if the pair is symmetric, as it is for discrete Gaussian noise.
 fn amplified(rate: f64, order: u32, whole: impl Fn(u32) -> f64, tight: bool) -> f64 {
     let alpha = f64::from(order);
     let unamplified = (alpha - 1.0) * whole(order);
     if rate >= 1.0 || order > 4096 {
         return unamplified;
     }
-    // The terms 0 and 1 sum to 1 less than what the expansion of 1 = ((1 − q) + q)^α leaves to others.
+    // Subtract the expansion of 1 = ((1 − q) + q)^α, which cancels terms 0 and 1 and leaves only the excess
+    // over 1.
     let mut terms = Vec::with_capacity(order as usize);
     for l in 2..=order {
         let factor = if l > 2 && !tight { 3.0_f64 } else { 1.0 };

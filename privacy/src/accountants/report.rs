@@ -1,23 +1,23 @@
-//! All accountants over one ledger, and the least ε among those that are sound for it.
+//! Selection among the accountants: reports the smallest ε from those that are sound for a ledger.
 
 use serde::{Deserialize, Serialize};
 
 use super::{contour, gaussian, pld, pure, rdp};
 use crate::Ledger;
 
-/// The name of an accountant.
+/// A method of privacy accounting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Accountant {
-    /// Sum of pure ε.
+    /// Basic composition of pure ε-DP.
     Pure,
-    /// Closed form for Gaussian ledgers.
+    /// Exact closed form for Gaussian mechanisms without subsampling.
     Gaussian,
-    /// Rényi divergences.
+    /// Rényi differential privacy.
     Rdp,
-    /// Integration in the complex plane.
+    /// Numerical contour integration of the privacy profile.
     Contour,
-    /// Privacy loss distribution on a grid.
+    /// Discretised privacy loss distribution.
     Pld,
 }
 
@@ -25,7 +25,7 @@ impl Accountant {
     /// All accountants, in the order in which they are tried.
     pub const ALL: [Self; 5] = [Self::Pure, Self::Gaussian, Self::Rdp, Self::Contour, Self::Pld];
 
-    /// Name of the accountant, as in a run file.
+    /// Returns the accountant's name as written in a run file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Pure => "pure",
@@ -36,10 +36,10 @@ impl Accountant {
         }
     }
 
-    /// ε of a ledger at δ, for groups of `group` units; 1 for the unit itself.
+    /// Returns the ledger's ε at `delta` for groups of `group` units. Pass 1 for a single unit.
     ///
     /// # Errors
-    /// If this accountant makes no sound statement about the ledger.
+    /// Fails if this accountant cannot give a sound bound for the ledger.
     pub fn epsilon(self, ledger: &Ledger, delta: f64, group: u32) -> Result<f64, Refusal> {
         match self {
             Self::Pure => pure::epsilon(ledger, group).ok_or(Refusal::NotPure),
@@ -50,10 +50,10 @@ impl Accountant {
         }
     }
 
-    /// δ of a ledger at ε, for groups of `group` units.
+    /// Returns the ledger's δ at `epsilon` for groups of `group` units.
     ///
     /// # Errors
-    /// As [`Accountant::epsilon`].
+    /// Fails in the same cases as [`Accountant::epsilon`].
     pub fn delta(self, ledger: &Ledger, epsilon: f64, group: u32) -> Result<f64, Refusal> {
         match self {
             Self::Pure => {
@@ -68,59 +68,61 @@ impl Accountant {
     }
 }
 
-/// Why an accountant makes no statement.
+/// Why an accountant cannot give a bound.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum Refusal {
-    /// Only a δ above 0 has a finite ε.
+    /// This accountant has a finite ε only for δ above 0.
     #[error("δ is 0, for which this accountant has no finite ε")]
     DeltaZero,
-    /// Not every event has a pure ε.
+    /// An event is not pure ε-DP.
     #[error("an event has no pure ε")]
     NotPure,
-    /// Not every event is Gaussian on everyone.
-    #[error("an event is not a Gaussian mechanism on everyone")]
+    /// An event is subsampled or is not a Gaussian mechanism.
+    #[error("an event is not a Gaussian mechanism without subsampling")]
     NotGaussian,
-    /// Only bounds of its moments are known for an event.
-    #[error("an event has no known pair of worst distributions")]
+    /// An event has only moment bounds and no known dominating pair.
+    #[error("an event has no known dominating pair of distributions")]
     NoDominatingPair,
-    /// No group form is known for an event.
-    #[error("no form for groups is known for an event")]
+    /// No group privacy bound is known for an event.
+    #[error("no group privacy bound is known for an event")]
     Group,
-    /// Single values of every loss have a mass of their own.
-    #[error("no event has a loss without atoms, so that its transform does not decay")]
+    /// Every event's privacy loss has point masses, so its transform does not decay.
+    #[error("every event has a discrete privacy loss, so the contour integral cannot converge")]
     DiscreteLoss,
-    /// The integral did not settle.
+    /// The contour integral did not converge.
     #[error("the integral did not converge")]
     NotConverged,
-    /// The tails that are cut off weigh as much.
-    #[error("δ is smaller than what double precision keeps of the tails")]
+    /// δ is no larger than the mass of the truncated tails.
+    #[error("δ is too small to resolve in double precision")]
     TooSmall,
-    /// The losses of so many events do not stay on a grid.
+    /// There are too many events for the finest PLD grid.
     #[error("the finest grid is too coarse for so many events")]
     TooCoarse,
-    /// An order of a Rényi divergence.
+    /// The Rényi order is not above 1.
     #[error("the order is {0}, expected a number above 1")]
     Order(f64),
 }
 
-/// ε of a ledger.
+/// A ledger's ε and the accountant that computed it.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// ε; infinite if the ledger has none at this δ.
+    /// The privacy parameter ε. It is infinite if the ledger has no finite bound at this δ.
     pub epsilon: f64,
     /// Accountant that gives this ε.
     pub accountant: Accountant,
 }
 
-/// The least sound ε at δ for groups of `group` units.
+/// Returns the smallest sound ε at `delta` for groups of `group` units.
 ///
-/// The closed form is exact where it exists, and so is the contour: the grid is not asked then.
+/// The closed form and the contour accountant are exact when they apply, so the PLD accountant is then
+/// skipped.
 pub fn epsilon(ledger: &Ledger, delta: f64, group: u32) -> Report {
     let (epsilon, accountant) = least(|accountant| accountant.epsilon(ledger, delta, group));
     Report { epsilon, accountant }
 }
 
-/// The least sound δ at ε for groups of `group` units, and the accountant.
+/// Returns the smallest sound δ at `epsilon` for groups of `group` units, and the accountant that computed
+/// it.
 pub fn delta(ledger: &Ledger, epsilon: f64, group: u32) -> (f64, Accountant) {
     let (delta, accountant) = least(|accountant| accountant.delta(ledger, epsilon, group));
     (delta.min(1.0), accountant)

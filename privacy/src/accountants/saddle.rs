@@ -1,20 +1,21 @@
-//! The peak of a privacy profile's integrand.
+//! The saddle point of the privacy profile's integrand.
 //!
-//! `δ(ε) = 1/2πi ∫ exp(F(s) − sε) / (s(s+1)) ds` along any vertical line right of 0, since the Laplace
-//! transform of `(1 − e^{ε−x})₊` is `1/(s(s+1))`. On the real axis the integrand has one least point,
-//! through which the contour accountant draws its line and with which the grid accountant tilts.
+//! The Laplace transform of `(1 − e^{ε−x})₊` is `1/(s(s+1))`, so `δ(ε) = 1/2πi ∫ exp(F(s) − sε) / (s(s+1))
+//! ds` along any vertical line to the right of 0. Here F is the cumulant generating function of the privacy
+//! loss. The integrand has a single minimum on the real axis. The contour accountant integrates through that
+//! point, and the PLD accountant uses it as its tilt.
 
 use crate::{
     moments::{Composition, Direction},
     numeric::search::bisect,
 };
 
-/// A point on the real axis and the ε whose integrand is least there.
+/// A point `s` on the real axis, and the ε whose integrand has its minimum there.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Saddle {
     pub(crate) s: f64,
     pub(crate) epsilon: f64,
-    /// `F(s)`.
+    /// The cumulant generating function `F(s)`.
     pub(crate) value: f64,
     /// `F''(s)`: the variance of the tilted loss.
     pub(crate) variance: f64,
@@ -26,20 +27,22 @@ impl Saddle {
         Self { s, epsilon: first - 1.0 / s - 1.0 / (s + 1.0), value, variance }
     }
 
-    /// Second derivative of the logarithm of the integrand.
+    /// Returns the second derivative of the logarithm of the integrand.
     pub(crate) fn curvature(&self) -> f64 {
         self.variance + self.s.powi(-2) + (self.s + 1.0).powi(-2)
     }
 
-    /// `ln δ(ε)` by the saddle-point approximation.
+    /// Returns the saddle-point approximation of `ln δ(ε)`.
     fn ln_delta(&self) -> f64 {
         let peak = self.value - self.s * self.epsilon - self.s.ln() - self.s.ln_1p();
         peak - 0.5 * (std::f64::consts::TAU * self.curvature()).ln()
     }
 
-    /// Whether `δ(epsilon) ≤ delta` follows from one moment alone: `(1 − e^{ε−l})₊` is at most
-    /// `s^s/(s+1)^{s+1}·e^{s(l−ε)}` for every s. Cheap, and enough to rule out one of the two directions;
-    /// `guess` is the saddle of the other one, which is nearly always good enough.
+    /// Returns whether a single moment proves `δ(epsilon) ≤ delta`, using `(1 − e^{ε−l})₊ ≤
+    /// s^s/(s+1)^{s+1}·e^{s(l−ε)}` for every s.
+    ///
+    /// This cheap test can rule out one of the two directions. `guess` is the other direction's saddle point,
+    /// which is nearly always good enough.
     pub(crate) fn rules_out(
         composition: &Composition,
         direction: Direction,
@@ -55,7 +58,8 @@ impl Saddle {
             || small(Self::for_epsilon(composition, direction, epsilon))
     }
 
-    /// The saddle for the ε at which δ is about `delta`, or for 0 if that is negative.
+    /// Finds the saddle point for the ε at which δ is about `delta`, or for ε = 0 if that ε would be
+    /// negative.
     pub(crate) fn for_delta(composition: &Composition, direction: Direction, delta: f64) -> Self {
         let ln_delta = delta.ln();
         Self::search(composition, direction, |saddle| saddle.ln_delta() > ln_delta || saddle.epsilon < 0.0)
@@ -67,7 +71,8 @@ impl Saddle {
 
     fn search(composition: &Composition, direction: Direction, below: impl Fn(&Self) -> bool) -> Self {
         let at = |ln_s: f64| Self::at(composition, direction, ln_s.exp());
-        // From 1 in doublings: a large exponent costs many points, unless it meets small losses.
+        // Double s starting from 1, because a large exponent needs many quadrature points unless the losses
+        // are small.
         let mut low = 0.0;
         let mut high = 0.0;
         if below(&at(0.0)) {
@@ -76,7 +81,7 @@ impl Saddle {
             while high < most {
                 (low, high) = (high, high + std::f64::consts::LN_2);
                 let here = at(high);
-                // When all that is tilted is at the largest loss, more tilt changes nothing.
+                // Once all the tilted mass is at the largest loss, more tilt changes nothing.
                 let spread = here.variance * here.s * here.s;
                 if !below(&here) || (spread < 1e-2 && spread < before) {
                     break;

@@ -1,4 +1,5 @@
-//! Choosing the best of several private runs (Papernot and Steinke 2022): the choice itself leaks.
+//! The privacy cost of hyperparameter tuning (Papernot and Steinke 2022). Choosing the best of several
+//! private runs leaks information too.
 
 use super::{
     rdp::{self, AtOrder, Curve},
@@ -6,26 +7,26 @@ use super::{
 };
 use crate::{Ledger, ParameterError, Positive, numeric::search::bisect, parameters::require};
 
-/// How many runs are made: a random number, so that it tells nothing.
+/// Distribution of the number of runs. The bounds require this number to be random.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Repetitions {
-    /// Truncated negative binomial with this shape; 1 is geometric, 0 logarithmic.
+    /// Truncated negative binomial distribution. Shape 1 is geometric, and shape 0 is logarithmic.
     NegativeBinomial {
-        /// Shape from 0.
+        /// Shape parameter, at least 0.
         shape: f64,
     },
-    /// Poisson.
+    /// Poisson distribution.
     Poisson,
 }
 
-/// Orders that the bounds are minimised over.
+/// Indices of the Rényi orders over which the bounds are minimised.
 const ORDERS: std::ops::RangeInclusive<u32> = 1..=240;
 
-/// ε of making `mean` runs with this ledger on average and publishing the best one only (theorems 2
-/// and 6).
+/// Returns the ε of making `mean` runs on average, each with this ledger, and publishing only the best one
+/// (theorems 2 and 6).
 ///
 /// # Errors
-/// If no bound is known for an event, or `delta` is 0.
+/// Fails if no bound is known for an event, or `delta` is 0.
 pub fn epsilon(
     ledger: &Ledger,
     delta: f64,
@@ -36,7 +37,7 @@ pub fn epsilon(
     require(mean >= 1.0, "mean", mean, "a number of runs from 1")?;
     require(delta > 0.0, "delta", delta, "a number above 0")?;
     let curve = Curve::of(ledger, 1)?;
-    // 1.05, 1.1 … 11, then whole orders growing by a tenth.
+    // The orders are 1.05, 1.1, … 11, then integers that grow by 10% each.
     let order = |i: u32| {
         if i <= 200 { 1.0 + 0.05 * f64::from(i) } else { (11.0 * 1.1_f64.powi(i as i32 - 200)).floor() }
     };
@@ -67,22 +68,23 @@ pub fn epsilon(
     Ok(total.fold(none, |best, next| if next.epsilon < best.epsilon { next } else { best }))
 }
 
-/// Why there is no ε.
+/// Why the ε of a selection could not be computed.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum SelectionError {
-    /// A number is out of bounds.
+    /// A parameter is out of range.
     #[error(transparent)]
     Parameter(#[from] ParameterError),
-    /// The runs have none.
+    /// No Rényi bound is known for a single run.
     #[error(transparent)]
     Refusal(#[from] Refusal),
 }
 
-/// The parameter γ of a truncated negative binomial of this shape and mean (definition 1).
+/// Returns the parameter γ of the truncated negative binomial distribution with this shape and mean
+/// (definition 1).
 fn gamma(shape: f64, mean: f64) -> f64 {
     let mean_of = |gamma: f64| {
         let ln = gamma.ln();
-        // ln γ/(γ − 1) and (γ^shape − 1)/(shape·ln γ), both 1 at their limits.
+        // These are ln γ/(γ − 1) and (γ^shape − 1)/(shape·ln γ). Both tend to 1 where they become 0/0.
         let a = if gamma > 1.0 - 1e-9 { 1.0 } else { ln / (gamma - 1.0) };
         let x = shape * ln;
         let b = if x.abs() < 1e-9 { 1.0 } else { x.exp_m1() / x };

@@ -1,10 +1,10 @@
-//! Zero-concentrated differential privacy (Bun and Steinke 2016): one number ρ per event, which adds
-//! up, also when each event is chosen after seeing the earlier ones.
+//! Zero-concentrated differential privacy (Bun and Steinke 2016). Each event has a cost ρ, and the costs add
+//! up even if events are chosen adaptively.
 
 use crate::{Ledger, Mechanism, numeric::search::minimise, strategy::correlated_mu};
 
-/// ρ of one application of an event, or `None` if none is known. Sampling is not counted: zCDP is not
-/// amplified by it.
+/// Returns ρ for one application of a mechanism, or `None` if it is unknown. Sampling is ignored, because it
+/// does not amplify zCDP.
 pub(crate) fn event_rho(mechanism: &Mechanism, moves: f64) -> Option<f64> {
     let square = moves * moves;
     match mechanism {
@@ -26,7 +26,8 @@ pub(crate) fn event_rho(mechanism: &Mechanism, moves: f64) -> Option<f64> {
     }
 }
 
-/// ρ of a ledger for groups of `group` units (a factor `group²`), or `None` if an event has none.
+/// Returns the ledger's total ρ for groups of `group` units, which scales with `group²`. Returns `None` if an
+/// event has no known ρ.
 pub fn rho(ledger: &Ledger, group: u32) -> Option<f64> {
     let moves = ledger.adjacency().moves();
     let parts = ledger.merged().into_iter();
@@ -35,8 +36,7 @@ pub fn rho(ledger: &Ledger, group: u32) -> Option<f64> {
     Some(sum * f64::from(group).powi(2))
 }
 
-/// The least ε that the conversion of Rényi divergences gives for ρ (Canonne, Kamath and Steinke
-/// 2020, proposition 12).
+/// Converts ρ to the smallest ε over all Rényi orders (Canonne, Kamath and Steinke 2020, proposition 12).
 pub fn epsilon(rho: f64, delta: f64) -> f64 {
     if rho == 0.0 {
         return 0.0;
@@ -51,7 +51,7 @@ pub fn epsilon(rho: f64, delta: f64) -> f64 {
     minimise(-4.6, 30.0, 1e-9, at).1.max(0.0)
 }
 
-/// `ρ + 2√(ρ ln 1/δ)` (Bun and Steinke 2016, proposition 1.3).
+/// Converts ρ to ε with the simpler bound `ρ + 2√(ρ ln 1/δ)` (Bun and Steinke 2016, proposition 1.3).
 pub fn simple_epsilon(rho: f64, delta: f64) -> f64 {
     rho + 2.0 * (-rho * delta.ln()).sqrt()
 }

@@ -1,5 +1,7 @@
-//! Buffered linear Toeplitz noise (Dvijotham, McMahan, Pillutla, Steinke and Thakurta 2024) in fixed
-//! point: `X_i ← λ_i X_i + x_t` for the sums and the same for the releases, both rounded.
+//! Buffered linear Toeplitz (BLT) noise in fixed point (Dvijotham, McMahan, Pillutla, Steinke and Thakurta
+//! 2024).
+//!
+//! The rounded recursion `X_i ← λ_i X_i + x_t` is applied to both the sums and the releases.
 
 use std::num::NonZeroU64;
 
@@ -12,9 +14,10 @@ const WEIGHT_BITS: u32 = 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct Buffers {
-    /// Weight and decay, in units of 2^−20, rounded down: that makes neither of them larger than stated.
+    /// Weight and decay of each buffer, in units of 2^−20. Both are rounded down, so neither exceeds its
+    /// nominal value.
     pairs: Vec<(i64, i64)>,
-    /// log2 of the units in a quantum.
+    /// Base-2 logarithm of the number of fixed-point units per grid quantum.
     fine: u32,
 }
 
@@ -24,18 +27,20 @@ fn scaled(x: i64, factor: i64) -> i64 {
 }
 
 impl Buffers {
-    /// `base` is the deviation in quanta of noise without correlation.
+    /// Converts the parameters to fixed point. `base` is the standard deviation of uncorrelated noise, in
+    /// quanta.
     pub(super) fn new(weights: &[f64], decays: &[f64], base: f64) -> Self {
         let unit = f64::from(1 << WEIGHT_BITS);
         let fixed = |x: &f64| (x * unit).floor() as i64;
         let pairs = weights.iter().map(fixed).zip(decays.iter().map(fixed)).collect();
-        // Room for noise up to twice the base: the correction below is a small part of it.
+        // Leave room for noise of up to twice `base`. The rounding correction below needs only a small part
+        // of that.
         let fine = (super::DEVIATION_BITS - 1.0 - base.log2()).floor().clamp(0.0, 20.0) as u32;
         Self { pairs, fine }
     }
 
-    /// How far apart `y` may be for two neighbouring runs, in fine units: `sensitivity·norm`, and twice the
-    /// rounding of each element of each round.
+    /// Returns the sensitivity of `y` in fixed-point units: the strategy's sensitivity times the norm, plus
+    /// twice the rounding error over all elements and rounds.
     pub(super) fn sensitivity(
         &self,
         grid: Grid,
@@ -45,8 +50,8 @@ impl Buffers {
         let unit = f64::from(1 << WEIGHT_BITS);
         let (weights, decays): (Vec<f64>, Vec<f64>) =
             self.pairs.iter().map(|(w, d)| (*w as f64 / unit, *d as f64 / unit)).unzip();
-        // Each step of a buffer is rounded by a half, which decays; the weighted sum adds one more for
-        // each buffer.
+        // Each buffer update has a rounding error of ½, which then decays. The weighted sum adds another ½
+        // per buffer.
         let error: f64 = weights.iter().zip(&decays).map(|(w, d)| 0.5 * w / (1.0 - d) + 0.5).sum();
         let elements = (dimensions.get() as f64 * participation.rounds.get() as f64).sqrt();
         let factor = Factor::Buffered { weights, decays };
@@ -55,7 +60,8 @@ impl Buffers {
         norm * exact + 2.0 * error * elements
     }
 
-    /// Number of vectors in the state: buffers of the sums, then of the releases.
+    /// Returns the number of vectors in the state: the buffers of the sums, followed by those of the
+    /// releases.
     pub(super) fn vectors(&self) -> usize {
         2 * self.pairs.len()
     }

@@ -1,19 +1,21 @@
-//! DP-FTRL's noise, round after round, exact: what is added to the sum of each round so that the sums
-//! over all rounds so far carry little noise.
+//! Exact correlated noise for DP-FTRL. The noise added to each round's sum is chosen so that prefix sums over
+//! rounds have low variance.
 //!
-//! The mechanism is `y = C x + z` with exact Gaussian `z`, and what is released is a function of `y`. On
-//! integers that argument needs care: with a real `C` the fraction of `C x` would show through integer
-//! noise. So `C` is made of whole numbers here:
+//! The mechanism is `y = C x + z` with exact Gaussian `z`, and each release is a function of `y`. With
+//! integer noise and a real-valued `C`, the fractional part of `C x` would leak. `C` therefore has integer
+//! entries:
 //!
-//! * A tree's nodes are sums of rounds already.
-//! * Toeplitz coefficients are scaled and rounded to whole numbers `c'`, with `c'_0 = N`. The release
-//!   is `x_t + e_t` with `e_t = ⌊(z_t − Σ_j c'_j e_{t−j}) / N⌉`, which equals `⌊(y_t − Σ_j c'_j x̂_{t−j})/N⌉`,
-//!   a function of `y` alone, though no sum is stored.
-//! * With buffers the recursion is rounded at each step in finer units. How far that moves two
-//!   neighbouring runs apart is bounded, and paid for with a little more noise.
+//! * The nodes of a tree are already plain sums of rounds.
+//! * Toeplitz coefficients are scaled and rounded to integers `c'`, with `c'_0 = N`. The release is `x_t +
+//!   e_t`
+//!   with `e_t = ⌊(z_t − Σ_j c'_j e_{t−j}) / N⌉`. This equals `⌊(y_t − Σ_j c'_j x̂_{t−j})/N⌉`, so it depends
+//!   only
+//!   on `y`, although no sum is stored.
+//! * The buffered recursion is rounded at each step in finer units. The resulting increase in sensitivity is
+//!   bounded and covered by slightly more noise.
 //!
-//! The noise is calibrated to the sensitivity of the rounded matrix, so that the ledger's event, which
-//! states the real one, holds as it stands.
+//! The noise is calibrated to the sensitivity of the rounded matrix. The ledger's event, which describes the
+//! real-valued matrix, therefore remains valid.
 
 mod buffered;
 
@@ -29,14 +31,14 @@ use crate::{
     strategy::{Factor, Participation, Strategy, sensitivity_of},
 };
 
-/// The largest deviation that the sampler takes, as a power of two.
+/// Base-2 logarithm of the largest standard deviation that the sampler supports.
 const DEVIATION_BITS: f64 = 29.9;
-/// The finest scale of Toeplitz coefficients.
+/// Maximum number of fractional bits in the Toeplitz coefficients.
 const MOST_SCALE_BITS: u32 = 14;
-/// The coarsest.
+/// Minimum number of fractional bits in the Toeplitz coefficients.
 const LEAST_SCALE_BITS: u32 = 6;
 
-/// Noise for one run; what changes from round to round is in a [`State`].
+/// The correlated noise generator of one run. The data that changes between rounds is in a [`State`].
 #[derive(Debug, Clone)]
 pub struct CorrelatedNoise {
     sampler: Sampler,
@@ -51,44 +53,44 @@ enum Form {
     Buffered(Buffers),
 }
 
-/// State of one shard of a vector that is kept from round to round. A round that is retried starts from the
-/// state before it.
+/// The noise state of one shard of a vector, kept between rounds. A retried round must start from the same
+/// state as its first attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    /// Rounds that are done.
+    /// Number of completed rounds.
     pub round: u64,
-    /// Vectors of the shard's length; which, depends on the strategy.
+    /// Past noise or buffer vectors, depending on the strategy. Each has the shard's length.
     pub memory: Vec<Vec<i64>>,
 }
 
-/// Why a round gets no noise.
+/// Why noise could not be generated for a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StreamError {
-    /// The strategy was made, and paid for, for fewer rounds.
+    /// The strategy was built and accounted for with fewer rounds.
     #[error("round {round} is beyond the {rounds} rounds of the strategy")]
     Finished {
-        /// The round that was asked for, from 1.
+        /// The requested round, counted from 1.
         round: u64,
-        /// Rounds of the strategy.
+        /// Number of rounds that the strategy covers.
         rounds: u64,
     },
-    /// The state is of another strategy or shard.
+    /// The state belongs to another strategy or shard.
     #[error("the state has {found}, expected {expected}")]
     State {
-        /// Vectors, or elements of one, that the state has.
+        /// Actual number of vectors, or of elements in a vector.
         found: usize,
-        /// Vectors, or elements of each, that it should have.
+        /// Expected number of vectors, or of elements in a vector.
         expected: usize,
     },
 }
 
 impl CorrelatedNoise {
-    /// Noise for sums of contributions on `grid` with `dimensions` elements together, for an event
-    /// `Correlated` with this multiplier and strategy.
+    /// Creates the generator for a `Correlated` event with this strategy and multiplier. Contributions lie on
+    /// `grid` and have `dimensions` elements in total.
     ///
     /// # Errors
-    /// If the noise has more quanta than the sampler takes: choose a coarser grid.
+    /// Fails if the noise is too large for the sampler. A coarser grid avoids this.
     pub fn new(
         strategy: &Strategy,
         noise: NoiseMultiplier,
@@ -132,14 +134,15 @@ impl CorrelatedNoise {
             factor.coefficients(rounds as usize).iter().map(|c| (c * scale).round_ties_even()).collect();
         let used = coefficients.iter().rposition(|c| *c != 0.0).map_or(1, |last| last + 1);
         coefficients.truncate(used);
-        // Rounding keeps the coefficients from rising, so that the same worst case holds.
+        // The rounded coefficients are still non-increasing, so the same worst-case participation pattern
+        // applies.
         let exact = sensitivity_of(&coefficients, participation);
         let sampler = sampler(base * exact / claimed, noise)?;
         let coefficients = coefficients.into_iter().map(|c| c as i64).collect();
         Ok(Self { sampler, rounds, form: Form::Toeplitz { coefficients } })
     }
 
-    /// The state before the first round of a shard with this many elements.
+    /// Returns the initial state for a shard of `length` elements.
     pub fn start(&self, length: usize) -> State {
         let memory = match &self.form {
             Form::Tree { .. } | Form::Toeplitz { .. } => Vec::new(),
@@ -148,11 +151,11 @@ impl CorrelatedNoise {
         State { round: 0, memory }
     }
 
-    /// Adds the noise of the next round to one shard of the sum, in quanta of the grid. The key is for
-    /// this stream alone: round or node numbers are its release numbers.
+    /// Adds the next round's noise to one shard of the sum, in grid quanta. `key` must be used only for this
+    /// stream, because round and tree node numbers serve as its release numbers.
     ///
     /// # Errors
-    /// If the strategy has no further round or the state is of another one; then nothing was changed.
+    /// Fails, changing nothing, if the strategy has no more rounds or `state` does not match it.
     pub fn advance(
         &self,
         key: &Key,
@@ -199,7 +202,8 @@ impl CorrelatedNoise {
         Ok(())
     }
 
-    /// Standard deviation of the uncorrelated noise, in its own units: for tests and reports.
+    /// Returns the variance of the underlying uncorrelated noise in its internal units, for tests and
+    /// reports.
     pub fn variance(&self) -> u64 {
         self.sampler.variance()
     }
@@ -217,8 +221,8 @@ fn sampler(deviation: f64, noise: NoiseMultiplier) -> Result<Sampler, ParameterE
     })
 }
 
-/// The difference of the noise of two successive prefix sums: the node that ends here, less the smaller
-/// ones that it covers.
+/// Returns the difference between the noise of two successive prefix sums: the tree node that ends at this
+/// round, minus the smaller nodes that it covers.
 fn tree(before: u64, longest: u64, fresh: impl Fn(u64) -> Vec<i64>) -> Vec<i64> {
     let epoch = before / longest;
     let at = before % longest + 1;
@@ -232,7 +236,8 @@ fn tree(before: u64, longest: u64, fresh: impl Fn(u64) -> Vec<i64>) -> Vec<i64> 
     noise
 }
 
-/// `⌊(z − Σ_j c_j e_{t−j}) / c_0⌉` for a `c_0` that is a power of two; the latest `e` is first.
+/// Computes `⌊(z − Σ_j c_j e_{t−j}) / c_0⌉`, where `c_0` is a power of two. `past` starts with the most
+/// recent `e`.
 fn toeplitz(coefficients: &[i64], past: &[Vec<i64>], mut noise: Vec<i64>) -> Vec<i64> {
     for (c, e) in coefficients[1..].iter().zip(past) {
         noise.iter_mut().zip(e).for_each(|(noise, e)| *noise -= c * e);

@@ -1,4 +1,4 @@
-//! Correlated noise: its inverse, its sensitivity and its streams.
+//! Tests of correlated noise: its variance, its sensitivity and its state across rounds.
 
 use super::*;
 use crate::ClipNorm;
@@ -42,7 +42,7 @@ fn run(strategy: &Strategy, rounds: usize, seed: u8, sum: impl Fn(usize) -> i64)
     (0..rounds).map(round).collect()
 }
 
-/// The variance of prefix sums is what the strategy says, per unit of `z`.
+/// The variance of prefix sums matches the strategy's prediction, per unit of `z`.
 #[test]
 fn prefix_sums_have_the_variance_of_the_strategy() {
     for strategy in strategies() {
@@ -60,8 +60,8 @@ fn prefix_sums_have_the_variance_of_the_strategy() {
     }
 }
 
-/// `e` solves `C e = z` with independent `z` of the right size: so the law of `C x̂ − C x` is that of
-/// what was paid for.
+/// `e` solves `C e = z` for independent `z` of the right scale, so `C x̂ − C x` has the distribution that the
+/// accountant assumes.
 #[test]
 fn the_strategy_applied_to_the_noise_is_white() {
     for strategy in strategies() {
@@ -85,8 +85,7 @@ fn the_strategy_applied_to_the_noise_is_white() {
     }
 }
 
-/// The noise does not depend on the sums, but for the rounding of buffers: nothing of the sum can show
-/// in it.
+/// Apart from rounding in the buffers, the noise is independent of the sums and cannot leak them.
 #[test]
 fn what_is_added_does_not_depend_on_the_sum() {
     for strategy in strategies() {
@@ -132,7 +131,7 @@ fn a_round_that_is_retried_from_its_state_gets_the_same_noise() {
 
 #[test]
 fn a_restarted_tree_adds_to_what_the_one_before_left() {
-    // Three rounds a tree: the prefix noise of round 4 is that of the whole first tree and one leaf.
+    // Each tree covers three rounds, so round 4's prefix noise is that of the whole first tree plus one leaf.
     let strategy = Strategy::Tree { longest: n(3) };
     let releases = run(&strategy, 6, 3, |_| 0);
     let size = grid().sensitivity().get() as f64;
@@ -149,7 +148,7 @@ fn a_restarted_tree_adds_to_what_the_one_before_left() {
 
 #[test]
 fn rounding_the_matrix_is_paid_for() {
-    // The variance covers the sensitivity of the rounded matrix at least.
+    // The variance must cover at least the sensitivity of the rounded matrix.
     let strategy = toeplitz_of(Factor::SquareRoot, 500);
     let z = NoiseMultiplier::new(1.0).unwrap();
     let noise = CorrelatedNoise::new(&strategy, z, grid(), n(LENGTH as u64)).unwrap();

@@ -1,8 +1,8 @@
-//! The ledger of releases, as data: events that anyone can account for again.
+//! The privacy ledger: a list of release events from which any accountant can recompute ε.
 //!
-//! A ledger states whose privacy it counts and which change to the data it protects against; an
-//! event whose mechanism makes no statement for that change is refused when it is recorded, not when
-//! someone asks for ε. Nothing here is stored: that is the coordinator's part.
+//! A ledger has a fixed privacy unit and adjacency. An event with no guarantee under that adjacency is
+//! rejected when it is recorded, not later when ε is computed. This module does no storage, which is the
+//! caller's responsibility.
 
 use std::{collections::BTreeMap, num::NonZeroU64};
 
@@ -10,36 +10,36 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NoiseMultiplier, Positive, Probability, strategy::Strategy};
 
-/// Unit of privacy: the data that is protected together.
+/// The unit of privacy: the data that the guarantee protects as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Unit {
-    /// One record of a data set.
+    /// One record of a dataset (example-level privacy).
     Record,
-    /// All records of one client.
+    /// All records of one client (client-level privacy).
     Client,
 }
 
-/// The change to the data that must not be noticed.
+/// The definition of neighbouring datasets, which the guarantee makes hard to distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Adjacency {
-    /// One unit is there or not.
+    /// One unit is added or removed.
     AddRemove,
-    /// One unit is replaced by another: the sum moves by up to twice the norm of a contribution.
+    /// One unit is replaced by another, so the sum can change by up to twice the clipping norm.
     ReplaceOne,
     /// One unit's contribution is replaced by zero.
     ZeroOut,
 }
 
-/// A mechanism that is applied once to the contributions of those who take part.
+/// A noise mechanism, applied once to the participants' contributions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Mechanism {
-    /// Gaussian noise on a sum of vectors with bounded L2 norm; also Gaussian noise rounded to the
-    /// grid of an integer sum, which is the same followed by rounding.
+    /// Gaussian noise on a sum of vectors with bounded L2 norm. This also covers Gaussian noise rounded to an
+    /// integer grid, because rounding is post-processing.
     Gaussian {
-        /// Standard deviation over the norm of one contribution.
+        /// Standard deviation of the noise divided by the clipping norm.
         noise_multiplier: NoiseMultiplier,
     },
     /// Discrete Gaussian noise on a sum of integer vectors (Canonne, Kamath and Steinke 2020).
@@ -48,12 +48,12 @@ pub enum Mechanism {
         deviation: Positive,
         /// Largest L2 norm of one contribution, in units of the grid.
         sensitivity: NonZeroU64,
-        /// Length of the vectors. The exact privacy loss is known for 1, a bound above.
+        /// Length of the vectors. The privacy loss is exact for one dimension and an upper bound for more.
         dimensions: NonZeroU64,
     },
     /// Laplace noise on a scalar sum.
     Laplace {
-        /// Scale over the largest absolute value of one contribution.
+        /// Scale of the noise divided by the largest absolute value of one contribution.
         noise_multiplier: NoiseMultiplier,
     },
     /// Two-sided geometric noise on a scalar integer sum: `P(x) ∝ e^{-rate·|x|}`.
@@ -63,7 +63,8 @@ pub enum Mechanism {
         /// Largest absolute value of one contribution, in units of the grid.
         sensitivity: NonZeroU64,
     },
-    /// Each unit answers one of `categories` uniformly at random with this probability, else truly.
+    /// Randomised response: each unit reports a uniformly random category with probability `noise`, and its
+    /// true category otherwise.
     RandomizedResponse {
         /// Probability of a random answer.
         noise: Probability,
@@ -72,14 +73,14 @@ pub enum Mechanism {
     },
     /// Skellam noise on a sum of integer vectors (Agarwal, Kairouz and Liu 2021).
     Skellam {
-        /// Variance of the whole noise, in squared units of the grid.
+        /// Variance of the total noise, in squared units of the grid.
         variance: Positive,
         /// Largest L1 norm of one contribution, in units of the grid.
         l1: Positive,
         /// Largest L2 norm of one contribution, in units of the grid.
         l2: Positive,
     },
-    /// Sum of discrete Gaussian shares of many clients (Kairouz, Liu and Steinke 2021).
+    /// The sum of discrete Gaussian noise shares from many clients (Kairouz, Liu and Steinke 2021).
     DistributedDiscreteGaussian {
         /// Number of shares.
         shares: NonZeroU64,
@@ -92,21 +93,21 @@ pub enum Mechanism {
         /// Largest L2 norm of one contribution, in units of the grid.
         l2: Positive,
     },
-    /// Noise that is correlated over all rounds of a run: one event for the whole run.
+    /// Noise that is correlated across rounds (DP-FTRL). One event covers the whole run.
     Correlated {
-        /// Standard deviation of the uncorrelated noise over the norm of one contribution.
+        /// Standard deviation of the underlying uncorrelated noise divided by the clipping norm.
         noise_multiplier: NoiseMultiplier,
-        /// How the noise is spread over the rounds.
+        /// How the noise is correlated across rounds.
         strategy: Strategy,
     },
 }
 
-/// Number of possible answers of a randomised response: from 2.
+/// Number of possible answers in randomised response, at least 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Categories(u32);
 
-/// Number of answers that is too small to hide one.
+/// The error returned for fewer than two categories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("`categories` is {0}, expected a number from 2")]
 pub struct TooFewCategories(u32);
@@ -125,31 +126,32 @@ impl From<Categories> for u32 {
     }
 }
 
-/// Participants of an event, drawn in secret.
+/// How the participants of a release are sampled. Amplification by sampling requires the sample to stay
+/// secret.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", try_from = "RawSampling")]
 pub enum Sampling {
-    /// Everyone.
+    /// All units take part, with no amplification.
     Everyone,
-    /// Each independently with this probability.
+    /// Each unit takes part independently with probability `rate`.
     Poisson {
-        /// Probability of taking part.
+        /// Probability that a unit takes part.
         rate: Probability,
     },
-    /// Poisson, but of a cohort above `most` only a uniform subset of that size is kept.
+    /// Poisson sampling, with samples larger than `most` reduced to a uniform subset of that size.
     TruncatedPoisson {
-        /// Probability of being drawn.
+        /// Probability that a unit is sampled before truncation.
         rate: Probability,
-        /// Number of units that are drawn from.
+        /// Total number of units.
         population: NonZeroU64,
-        /// Largest cohort.
+        /// Maximum sample size.
         most: NonZeroU64,
     },
-    /// A uniform subset of a fixed size, without replacement.
+    /// A uniform sample of fixed size, without replacement.
     FixedSize {
-        /// Number of units that are drawn from.
+        /// Total number of units.
         population: NonZeroU64,
-        /// Number that take part, at most `population`.
+        /// Sample size, at most `population`.
         sample: NonZeroU64,
     },
 }
@@ -193,42 +195,42 @@ impl Sampling {
     }
 }
 
-/// `count` applications of one mechanism with fresh noise and fresh sampling each.
+/// `count` applications of one mechanism, each with fresh noise and fresh sampling.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
     /// Mechanism that was applied.
     pub mechanism: Mechanism,
-    /// Participants to whose contributions it was applied.
+    /// How the participants were sampled.
     pub sampling: Sampling,
     /// Number of applications.
     pub count: NonZeroU64,
 }
 
-/// Why an event or a ledger makes no sense.
+/// Why an event cannot be recorded in a ledger.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LedgerError {
-    /// The mechanism makes no statement for this adjacency.
-    #[error("{mechanism} makes no statement for the adjacency `{adjacency}`: {reason}")]
+    /// The mechanism has no guarantee under this adjacency.
+    #[error("{mechanism} has no guarantee for the adjacency `{adjacency}`: {reason}")]
     Adjacency {
         /// Name of the mechanism.
         mechanism: &'static str,
         /// Name of the adjacency.
         adjacency: &'static str,
-        /// Reason, or a choice that would be right.
+        /// The reason, or a supported alternative.
         reason: &'static str,
     },
-    /// No theorem covers this way of sampling for this mechanism.
+    /// No known theorem covers this sampling scheme for this mechanism.
     #[error("{mechanism} cannot be accounted for with `{sampling}` sampling: {reason}")]
     Sampling {
         /// Name of the mechanism.
         mechanism: &'static str,
-        /// Name of the sampling.
+        /// Name of the sampling scheme.
         sampling: &'static str,
-        /// Reason, or a choice that would be right.
+        /// The reason, or a supported alternative.
         reason: &'static str,
     },
-    /// More are drawn than there are.
+    /// The sample is larger than the population.
     #[error("a sample of {part} from a population of {population}, expected at most the population")]
     TooLarge {
         /// Size of the sample.
@@ -266,7 +268,7 @@ impl TryFrom<RawLedger> for Ledger {
 }
 
 impl Ledger {
-    /// A ledger without a release.
+    /// Creates an empty ledger.
     pub fn new(unit: Unit, adjacency: Adjacency) -> Self {
         Self { unit, adjacency, events: Vec::new() }
     }
@@ -274,7 +276,7 @@ impl Ledger {
     /// Appends an event.
     ///
     /// # Errors
-    /// If the mechanism makes no statement for this adjacency or this sampling.
+    /// Fails if the mechanism has no guarantee under the ledger's adjacency or the event's sampling.
     pub fn record(&mut self, event: Event) -> Result<(), LedgerError> {
         event.sampling.check()?;
         check(&event, self.adjacency)?;
@@ -282,22 +284,23 @@ impl Ledger {
         Ok(())
     }
 
-    /// Unit whose privacy is counted.
+    /// Returns the unit of privacy.
     pub fn unit(&self) -> Unit {
         self.unit
     }
 
-    /// Change to the data that is protected against.
+    /// Returns the definition of neighbouring datasets.
     pub fn adjacency(&self) -> Adjacency {
         self.adjacency
     }
 
-    /// The events in the order in which they were recorded.
+    /// Returns the events in the order in which they were recorded.
     pub fn events(&self) -> &[Event] {
         &self.events
     }
 
-    /// Equal events added up, in an order that does not depend on that of recording.
+    /// Returns each distinct event with its total count, in an order that is independent of the recording
+    /// order.
     pub(crate) fn merged(&self) -> Vec<(&Event, f64)> {
         let mut merged: BTreeMap<String, (&Event, f64)> = BTreeMap::new();
         for event in &self.events {
@@ -357,7 +360,7 @@ impl Adjacency {
         }
     }
 
-    /// Distance that the sum may move, in norms of one contribution.
+    /// Returns the sensitivity of the sum as a multiple of the clipping norm.
     pub(crate) fn moves(self) -> f64 {
         if self == Self::ReplaceOne { 2.0 } else { 1.0 }
     }

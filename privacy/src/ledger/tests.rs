@@ -1,4 +1,4 @@
-//! Events that a ledger takes and those that it refuses.
+//! Tests of which events a ledger accepts and rejects.
 
 use super::*;
 

@@ -1,43 +1,43 @@
-//! Bounds for long runs of Noisy-FedAvg and Noisy-FedProx, in which each client adds Gaussian noise to
-//! its upload and one record of one client differs.
+//! Privacy bounds for long runs of Noisy-FedAvg and Noisy-FedProx. Each client adds Gaussian noise to its
+//! upload, and neighbouring datasets differ in one record of one client.
 //!
-//! Composition ([`Run::composition`]) always holds, for everyone who sees every model. The others hold
-//! against who sees the last model only, and each under its own assumptions: where these are not
-//! given, the bound is refused.
+//! The composition bound ([`Run::composition`]) always holds, even against an adversary who sees every model.
+//! The other bounds hold only against an adversary who sees just the last model. Each has its own
+//! assumptions, and returns an error if they are not met.
 //!
-//! The bounds published as theorems 3(a), 3(b) and 4 of "Convergent Differential Privacy Analysis for
-//! General Federated Learning: the f-DP Perspective" (2024) are not bounds: two rounds with linear losses
-//! already exceed them, since the proof's interpolation needs a negative distance. They are in
-//! [`published`] for comparison, and no other part of the crate uses them.
+//! Theorems 3(a), 3(b) and 4 of "Convergent Differential Privacy Analysis for General Federated Learning: the
+//! f-DP Perspective" (2024) are not valid bounds. Two rounds with linear losses already exceed them, because
+//! the proof's interpolation needs a negative distance. They are in [`published`] for comparison, and nothing
+//! else in the crate uses them.
 
 use crate::{Mu, ParameterError, Positive, numeric::search::bisect, parameters::require};
 
 pub mod published;
 
-/// Effect of a round on the distance between the two runs that are compared.
+/// How one round affects the distance between the models of two neighbouring runs.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Round {
-    /// γ: how far the record moves the average of the clients' models.
+    /// The sensitivity γ: how far one record can move the average of the clients' models.
     pub moved: f64,
-    /// ρ: by which factor a distance between the two runs' models grows at most.
+    /// The expansion factor ρ: the most by which an existing distance between the two models is multiplied.
     pub growth: f64,
 }
 
-/// Step sizes of round `t` (from 0) and local step `k` (from 0), from a base μ.
+/// The step size in round `t` and local step `k` (both from 0), given a base step size μ and K local steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Schedule {
-    /// μ.
+    /// The step size is always μ.
     Constant,
-    /// μ/(k + 1), the same in every round.
+    /// The step size is μ/(k + 1), restarting in every round.
     Cyclic,
-    /// μ/(t + 1).
+    /// The step size is μ/(t + 1).
     Stage,
-    /// μ/(tK + k + 1).
+    /// The step size is μ/(tK + k + 1).
     Continuous,
 }
 
-/// Local training: per-step gradients are clipped to `clip`, so that a record changes each by up to
-/// twice that.
+/// Parameters of local training. Each step's gradient is clipped to `clip`, so one record changes it by at
+/// most twice that.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Local {
     /// V: largest norm of a clipped gradient.
@@ -65,8 +65,8 @@ impl Local {
         })
     }
 
-    /// Noisy-FedAvg: `γ = (2V/m) Σ η`, `ρ = Π (1 + ηL)` (theorem 2 with exact sums; clipping is a
-    /// projection and keeps the Lipschitz constant).
+    /// Returns the rounds of Noisy-FedAvg, with `γ = (2V/m) Σ η` and `ρ = Π (1 + ηL)` (theorem 2 with exact
+    /// sums). Clipping is a projection, so it preserves the Lipschitz constant.
     pub fn fed_avg(self, schedule: Schedule, rounds: u32) -> Vec<Round> {
         let round = |t| {
             let sum: f64 = self.step_sizes(schedule, t).sum();
@@ -77,11 +77,11 @@ impl Local {
         (0..rounds).map(round).collect()
     }
 
-    /// Noisy-FedProx with a constant step size and the proximal weight α:
-    /// `γ = (2V/m)(1 − (1 − ηα)^K)/α`, `ρ = α/(α − L)`.
+    /// Returns the rounds of Noisy-FedProx with a constant step size and proximal weight α, with `γ =
+    /// (2V/m)(1 − (1 − ηα)^K)/α` and `ρ = α/(α − L)`.
     ///
     /// # Errors
-    /// If α is not above L, or the step size not below `1/(α − L)` and `1/α`.
+    /// Fails if α is not above L, or the step size exceeds `1/α`.
     pub fn fed_prox(self, alpha: Positive, rounds: u32) -> Result<Vec<Round>, ParameterError> {
         let eta = self.learning_rate.get();
         let smoothness = self.smoothness.get();
@@ -93,8 +93,8 @@ impl Local {
         Ok(vec![Round { moved, growth: alpha / (alpha - smoothness) }; rounds as usize])
     }
 
-    /// A smaller γ when the gradient of a step is the mean of `batch` gradients that are clipped one by
-    /// one and the step size is constant: `min{(2V/m)Kη, (2V/(bm))·((1 + ηL)^K − 1)/L}`.
+    /// Returns a round with a smaller γ, valid when the step size is constant and each step averages `batch`
+    /// individually clipped gradients: `min{(2V/m)Kη, (2V/(bm))·((1 + ηL)^K − 1)/L}`.
     pub fn per_record(self, batch: u32) -> Round {
         let eta = self.learning_rate.get();
         let smoothness = self.smoothness.get();
@@ -109,41 +109,41 @@ impl Local {
     }
 }
 
-/// Adversary that the guarantee is against.
+/// The threat model: what the adversary can observe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Threat {
-    /// Sees the averaged model of every round, as every client does.
+    /// The adversary sees the averaged model of every round, as every client does.
     EveryModel,
-    /// Sees every single upload, as a server without secure aggregation does.
+    /// The adversary sees every individual upload, as a server without secure aggregation does.
     EveryUpload,
-    /// Sees the last model only: a trusted aggregator publishes nothing else.
+    /// The adversary sees only the last model, because a trusted aggregator publishes nothing else.
     LastModelOnly,
 }
 
-/// Assumption on the local losses and the server, beyond smoothness.
+/// An assumption about the local losses or the server, in addition to smoothness.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Assumption {
-    /// Nothing.
+    /// No further assumption.
     None,
-    /// The server projects the model after the noise of each round onto a set of this diameter.
+    /// After adding each round's noise, the server projects the model onto a bounded set.
     Projected {
-        /// Largest distance of two models in the set.
+        /// Maximum distance between two models in the set.
         diameter: Positive,
     },
-    /// Every local loss is strongly convex with this constant, its gradients differ by at most twice the
-    /// clip norm when a record changes, and clipping never acts.
+    /// Every local loss is strongly convex, changing one record changes its gradient by at most twice the
+    /// clipping norm, and clipping never takes effect.
     StronglyConvex {
-        /// β.
+        /// The strong convexity constant β.
         convexity: Positive,
         /// The proximal weight of FedProx; `None` for FedAvg.
         proximal: Option<Positive>,
     },
 }
 
-/// A run as the bounds see it.
+/// A noisy federated run, reduced to the quantities that the bounds need.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Run {
-    /// Each round.
+    /// The sensitivity and expansion factor of each round.
     pub rounds: Vec<Round>,
     /// Standard deviation of each client's noise, in units of the model (not a multiplier).
     pub noise: Positive,
@@ -151,13 +151,13 @@ pub struct Run {
     pub clients: u32,
 }
 
-/// Why a bound is refused.
+/// Why a bound does not apply.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum LongRunError {
-    /// Others than the last model are seen.
-    #[error("the bound holds only where nobody sees a model before the last; composition holds here")]
+    /// The adversary sees models other than the last one.
+    #[error("this bound holds only if nobody sees a model before the last; use the composition bound")]
     ModelsAreSeen,
-    /// A number is out of bounds.
+    /// A parameter is out of range.
     #[error(transparent)]
     Parameter(#[from] ParameterError),
 }
@@ -167,22 +167,25 @@ impl Run {
         Mu::new((square * f64::from(self.clients)).sqrt() / self.noise.get())
     }
 
-    /// `√m/σ·√Σγ²`: every schedule, every loss. Tight, since linear losses reach it. Who sees single
-    /// uploads faces the noise of one client only, on a move that is m times as large.
+    /// Returns the composition bound `√m/σ·√Σγ²`, which holds for every schedule and loss and is tight for
+    /// linear losses.
+    ///
+    /// Against an adversary who sees individual uploads, only one client's noise protects a shift that is m
+    /// times as large.
     ///
     /// # Errors
-    /// If a number of the run is not finite.
+    /// Fails if a parameter of the run is not finite.
     pub fn composition(&self, threat: Threat) -> Result<Mu, ParameterError> {
         let square = self.rounds.iter().map(|round| round.moved * round.moved).sum::<f64>();
         let seen = if threat == Threat::EveryUpload { f64::from(self.clients) } else { 1.0 };
         self.mu(square * seen)
     }
 
-    /// The best bound for the last model: the optimum of shifted interpolation (Bok, Su and Altschuler
-    /// 2024), with distances kept from becoming negative.
+    /// Returns the best bound for the last model: the optimum of shifted interpolation (Bok, Su and
+    /// Altschuler 2024), with distances constrained to be non-negative.
     ///
     /// # Errors
-    /// If earlier models are seen, or a number of the run is out of bounds.
+    /// Fails if the adversary sees earlier models, or a parameter of the run is out of range.
     pub fn last_model(&self, threat: Threat, assumption: Assumption) -> Result<Mu, LongRunError> {
         if threat != Threat::LastModelOnly {
             return Err(LongRunError::ModelsAreSeen);
@@ -192,8 +195,9 @@ impl Run {
         let Assumption::Projected { diameter } = assumption else {
             return Ok(self.mu(interpolated(&self.rounds, 0.0))?);
         };
-        // Restart where the two runs are at most the diameter apart. More rounds help, then hurt; a
-        // start is tried at every power of two and then between its neighbours.
+        // The analysis can restart at any round, because the two runs are never more than the diameter apart.
+        // The bound first improves and then worsens with the number of remaining rounds, so try powers of two
+        // and refine near the best.
         let last = |count: usize| {
             let tail = &self.rounds[self.rounds.len() - count..];
             interpolated(tail, diameter.get())
@@ -213,11 +217,12 @@ impl Run {
     }
 }
 
-/// The run of a strongly convex federation, with its contraction per round: exact for quadratics.
+/// Returns the rounds of a run with strongly convex losses, where each round is a contraction. The result is
+/// exact for quadratic losses.
 ///
 /// # Errors
-/// If the assumption is another, or the step size exceeds what the contraction needs: `2/(β + L)`, and
-/// `1/(α + L)` with a proximal weight α.
+/// Fails if `assumption` is not strong convexity, or the step size is too large for a contraction. The limit
+/// is `2/(β + L)`, or `1/(α + L)` with a proximal weight α.
 pub fn strongly_convex(
     local: Local,
     assumption: Assumption,
@@ -260,7 +265,7 @@ pub fn strongly_convex(
     Ok(vec![round; rounds as usize])
 }
 
-/// A block of rounds over which the scaled steps are equal, in units of `e^{reference}`.
+/// A block of consecutive rounds whose scaled shifts are equal, in units of `e^{reference}`.
 #[derive(Clone, Copy)]
 struct Block {
     reference: f64,
@@ -269,7 +274,7 @@ struct Block {
 }
 
 impl Block {
-    /// ln of the block's level.
+    /// Returns the logarithm of the block's common scaled shift.
     fn level(self) -> f64 {
         (self.moved / self.weight).ln() + self.reference
     }
@@ -285,10 +290,11 @@ impl Block {
     }
 }
 
-/// The square of the shifted interpolation's optimum, in units of the model: `min Σ s²` subject to `z_{t+1} = ρ_t z_t + γ_t − s_t ≥ 0`, `s_t ≥ 0`, `z_0 = distance`, `z_T = 0`.
+/// Returns the squared optimum of shifted interpolation, in units of the model: `min Σ s²` subject to
+/// `z_{t+1} = ρ_t z_t + γ_t − s_t ≥ 0`, `s_t ≥ 0`, `z_0 = distance`, `z_T = 0`.
 ///
-/// By its optimality conditions the steps, scaled by the growth so far, do not decrease and are constant
-/// between the times at which the distance is 0: pooling adjacent violators finds them in linear time.
+/// At the optimum, the shifts scaled by the cumulative growth are non-decreasing, and constant between the
+/// rounds at which the distance is 0. The pool-adjacent-violators algorithm finds them in linear time.
 pub fn interpolated(rounds: &[Round], distance: f64) -> f64 {
     let mut ln_growth = 0.0;
     let mut blocks: Vec<Block> = Vec::new();
@@ -304,7 +310,7 @@ pub fn interpolated(rounds: &[Round], distance: f64) -> f64 {
     blocks.iter().map(|block| block.moved * block.moved / block.weight).sum()
 }
 
-/// The most rounds of a constant kind that keep composition within `mu`.
+/// Returns the maximum number of identical rounds whose composition stays within `mu`.
 pub fn rounds_within(round: Round, noise: Positive, clients: u32, mu: Mu) -> u64 {
     let one = round.moved * f64::from(clients).sqrt() / noise.get();
     let fits = |n: f64| one * n.floor().sqrt() <= mu.get();

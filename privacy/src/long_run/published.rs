@@ -1,14 +1,16 @@
-//! The published formulas, for comparison only: (a), (b) and FedProx are below what a run can leak.
+//! The formulas of theorems 3 and 4 in "Convergent Differential Privacy Analysis for General Federated
+//! Learning: the f-DP Perspective" (arXiv 2408.15621), for comparison only.
 //!
-//! "Convergent Differential Privacy Analysis for General Federated Learning: the f-DP Perspective"
-//! (arXiv 2408.15621), theorems 3 and 4. Never account with them.
+//! Never use them for accounting. Theorems 3(a), 3(b) and 4 understate what a run can leak.
 
 use super::{Local, Schedule};
 use crate::Positive;
 
-/// μ of theorem 3 for a schedule. `None` for the continuous schedule, whose constant z is not one.
+/// Returns the μ of theorem 3 for a schedule. Returns `None` for the continuous schedule, because the
+/// theorem's constant z is not actually constant.
 ///
-/// (a) and (b) (constant, cyclic) are false as stated; (c) (stage) holds, since it is above composition.
+/// Cases (a) and (b), the constant and cyclic schedules, are false as stated. Case (c), the stage schedule,
+/// holds because it exceeds the composition bound.
 pub fn fed_avg(local: Local, schedule: Schedule, noise: Positive, rounds: u32) -> Option<f64> {
     let steps = f64::from(local.steps);
     let clients = f64::from(local.clients);
@@ -34,7 +36,7 @@ fn saturating(ln_growth: f64, rounds: f64) -> f64 {
     ((0.5 * ln_growth * rounds).tanh() / (0.5 * ln_growth).tanh()).sqrt()
 }
 
-/// μ of theorem 4 for FedProx with the proximal weight `alpha`, which is false as stated.
+/// Returns the μ of theorem 4 for FedProx with proximal weight `alpha`. The theorem is false as stated.
 pub fn fed_prox(local: Local, alpha: Positive, noise: Positive, rounds: u32) -> f64 {
     let alpha = alpha.get();
     let smoothness = local.smoothness.get();

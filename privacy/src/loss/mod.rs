@@ -1,10 +1,12 @@
-//! The privacy loss of one event as a weighted sum over points, from which all accountants but the
-//! closed forms compute.
+//! The privacy loss of one event, represented by weighted quadrature points. All accountants except the
+//! closed forms use it.
 //!
-//! An event is dominated by a pair of distributions `(P, Q)`: two mixtures of shifted copies of one
-//! noise distribution. The loss is `L = ln dP/dQ`. Two kinds of points: smooth ones integrate
-//! `E_Q[e^{tL}]` to full precision; cells are cut at the multiples of a spacing, so that each cell's
-//! mass can be moved to the two ends of its interval.
+//! An event is dominated by a pair of distributions `(P, Q)`, each a mixture of shifted copies of one noise
+//! distribution. The privacy loss is `L = ln dP/dQ`.
+//!
+//! There are two kinds of point set. Smooth point sets integrate `E_Q[e^{tL}]` to full precision. Cell point
+//! sets are split wherever the loss crosses a multiple of a grid spacing, so that each cell's mass can be
+//! moved to its two ends.
 
 mod quadrature;
 
@@ -16,16 +18,16 @@ use crate::{
     },
 };
 
-/// Standard deviations beyond which nothing is summed: a mass below 1e-43.
+/// Number of standard deviations at which sums are truncated. The omitted mass is below 1e-43.
 const REACH: f64 = 14.0;
 
-/// The loss of one event.
+/// The privacy loss distribution of one event.
 #[derive(Debug, Clone)]
 pub(crate) struct Loss {
     parts: Vec<WeightedPair>,
 }
 
-/// A pair of distributions and its share.
+/// A pair of distributions and its weight in the event's mixture.
 #[derive(Debug, Clone)]
 struct WeightedPair {
     share: f64,
@@ -36,22 +38,23 @@ struct WeightedPair {
 
 #[derive(Debug, Clone, Copy)]
 enum Noise {
-    /// Standard deviation.
+    /// Gaussian noise with this standard deviation.
     Gaussian(f64),
-    /// Standard deviation; integers only.
+    /// Discrete Gaussian noise with this standard deviation.
     DiscreteGaussian(f64),
-    /// Scale.
+    /// Laplace noise with this scale.
     Laplace(f64),
-    /// Scale; integers only.
+    /// Discrete Laplace noise with this scale.
     DiscreteLaplace(f64),
-    /// ln of the odds of the true answer against another one, and the probability of another one.
+    /// Randomised response: the log-odds of the true answer against one false answer, and the probability of
+    /// that false answer.
     Response { ln_odds: f64, other: f64, rest: f64 },
 }
 
-/// Weights and shifts.
+/// The (weight, shift) of each component of a mixture.
 type Mixture = Vec<(f64, f64)>;
 
-/// Points `x` with `ln(q(x)·dx)` and the loss at `x`.
+/// Quadrature points. Each point `x` has a log-weight `ln(q(x)·dx)` and a privacy loss.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Points {
     pub(crate) ln_q: Vec<f64>,
@@ -64,7 +67,7 @@ impl Points {
         self.loss.push(loss);
     }
 
-    /// The least and the largest loss.
+    /// Returns the smallest and largest loss.
     pub(crate) fn range(&self) -> (f64, f64) {
         let least = self.loss.iter().copied().fold(f64::INFINITY, f64::min);
         (least, self.loss.iter().copied().fold(f64::NEG_INFINITY, f64::max))
@@ -72,8 +75,8 @@ impl Points {
 }
 
 impl Loss {
-    /// The dominating pair of an event for a group of `group` units, or `None` when only bounds of
-    /// its moments are known.
+    /// Returns the dominating pair of an event for a group of `group` units, or `None` if only moment bounds
+    /// are known.
     pub(crate) fn of(event: &Event, adjacency: Adjacency, group: u32) -> Option<Self> {
         let (noise, unit) = match event.mechanism {
             Mechanism::Gaussian { noise_multiplier } => (Noise::Gaussian(noise_multiplier.get()), 1.0),
@@ -115,7 +118,7 @@ impl Loss {
         }
     }
 
-    /// Points for the whole of `E_Q[e^{tL}]` at a real `t`.
+    /// Returns points for integrating `E_Q[e^{tL}]` at a real `t`, including the tails.
     pub(crate) fn points(&self, t: f64) -> Points {
         let mut points = Points::default();
         for part in &self.parts {
@@ -124,8 +127,10 @@ impl Loss {
         points
     }
 
-    /// Points for `E_Q[e^{tL}]` without the tails: `P` has at most the mass `tail` above them and `Q`
-    /// below them. `t` is the largest real part in size, `oscillation` the largest imaginary part.
+    /// Returns points for integrating `E_Q[e^{tL}]` without the tails. The upper tail of `P` and the lower
+    /// tail of `Q` each have mass at most `tail`.
+    ///
+    /// `t` and `oscillation` bound the magnitudes of the exponent's real and imaginary parts.
     pub(crate) fn without_tails(&self, tail: f64, t: f64, oscillation: f64) -> Points {
         let mut points = Points::default();
         for part in &self.parts {
@@ -134,7 +139,8 @@ impl Loss {
         points
     }
 
-    /// Points of cells that do not cross a multiple of `spacing`, without the same tails.
+    /// Returns points in cells whose loss does not cross a multiple of `spacing`, with tails of mass `tail`
+    /// removed.
     pub(crate) fn cells(&self, tail: f64, spacing: f64) -> Points {
         let mut points = Points::default();
         for part in &self.parts {
@@ -143,7 +149,7 @@ impl Loss {
         points
     }
 
-    /// Whether `(Q, P)` has the same loss as `(P, Q)`.
+    /// Returns whether `(Q, P)` has the same loss distribution as `(P, Q)`.
     pub(crate) fn is_symmetric(&self) -> bool {
         self.parts.iter().all(|part| {
             let mirrored = |a: &Mixture, b: &Mixture| a.iter().zip(b).all(|(a, b)| a.0 == b.0 && a.1 == -b.1);
@@ -152,14 +158,14 @@ impl Loss {
         })
     }
 
-    /// Whether single values of the loss have a mass of their own, so that its Fourier transform does not
-    /// decay.
+    /// Returns whether the loss has point masses, in which case its Fourier transform does not decay.
     pub(crate) fn has_atoms(&self) -> bool {
         self.parts.iter().any(|part| !matches!(part.noise, Noise::Gaussian(_)))
     }
 }
 
-/// `Binomial(group, rate)` copies of `unit`; without the copies of no weight when `rate` is 1.
+/// Returns the mixture whose shift is `unit` times a `Binomial(group, rate)` count. If `rate` is 1,
+/// components with zero weight are omitted.
 fn binomial_mixture(group: u32, rate: f64, unit: f64) -> Mixture {
     if rate >= 1.0 {
         return vec![(1.0, f64::from(group) * unit)];
@@ -169,8 +175,8 @@ fn binomial_mixture(group: u32, rate: f64, unit: f64) -> Mixture {
     (0..=group).map(|k| (weight(f64::from(k)), f64::from(k) * unit)).collect()
 }
 
-/// Poisson sampling with a largest cohort (Ganesh 2025, as in dp-accounting 0.6): when the cohort is
-/// cut, a unit's presence drives out another one, a replacement with sensitivity 2.
+/// Returns the pairs for truncated Poisson sampling (Ganesh 2025, as in dp-accounting 0.6). When the sample
+/// is truncated, one unit's presence displaces another, which is a replacement with sensitivity 2.
 fn truncated(noise: Noise, rate: f64, population: u64, most: u64) -> Vec<WeightedPair> {
     let cut = binomial_tail(population - 1, rate, most - 1);
     let poisson = WeightedPair {
@@ -193,7 +199,7 @@ impl WeightedPair {
         Self { share: 1.0, noise, upper: vec![(1.0, upper)], lower: vec![(1.0, lower)] }
     }
 
-    /// `ln q(x)` and the loss at `x`.
+    /// Returns `ln q(x)` and the loss at `x`.
     fn at(&self, x: f64) -> (f64, f64) {
         let upper = self.ln_mixture(&self.upper, x);
         let lower = self.ln_mixture(&self.lower, x);
@@ -210,7 +216,7 @@ impl WeightedPair {
         }
     }
 
-    /// ln of the density of the mixture over that of the unshifted noise.
+    /// Returns the log of the ratio between the mixture's density and that of the unshifted noise.
     fn ln_mixture(&self, mixture: &Mixture, x: f64) -> f64 {
         let ratio = |shift: f64| match self.noise {
             Noise::Gaussian(sd) | Noise::DiscreteGaussian(sd) => shift * (2.0 * x - shift) / (2.0 * sd * sd),
@@ -235,13 +241,13 @@ impl WeightedPair {
         self.upper.iter().chain(&self.lower).map(|(_, shift)| *shift)
     }
 
-    /// Distance of the outermost shifts.
+    /// Returns the distance between the smallest and largest shift.
     fn spread(&self) -> f64 {
         let low = self.shifts().fold(f64::INFINITY, f64::min);
         self.shifts().fold(f64::NEG_INFINITY, f64::max) - low
     }
 
-    /// Range that holds the weight of `q·e^{tL}`, for Gaussian noise.
+    /// Returns the range of `x` outside which `q·e^{tL}` is negligible, for Gaussian noise.
     fn gaussian_range(&self, sd: f64, t: f64) -> (f64, f64) {
         let least = |mixture: &Mixture| mixture.iter().map(|(_, shift)| *shift).fold(f64::INFINITY, f64::min);
         let most =
@@ -251,7 +257,8 @@ impl WeightedPair {
         (left.min(least(&self.upper)) - REACH * sd, right - -REACH * sd)
     }
 
-    /// Outside of it `P` has at most the mass `tail` above and `Q` below, for Gaussian noise.
+    /// Returns the range such that `P` has mass at most `tail` above it and `Q` at most `tail` below it, for
+    /// Gaussian noise.
     fn bounds(&self, sd: f64, tail: f64) -> (f64, f64) {
         let beyond = |mixture: &Mixture, x: f64, sign: f64| -> f64 {
             mixture.iter().map(|(weight, shift)| weight * normal_cdf(sign * (shift - x) / sd)).sum()

@@ -1,5 +1,5 @@
-//! Nodes and weights for a loss: Gauss–Legendre pieces, the trapezoid rule where the integrand is
-//! analytic, atoms where the noise is discrete.
+//! Quadrature rules for the privacy loss: piecewise Gauss–Legendre in general, the trapezoid rule for
+//! analytic integrands, and point masses for discrete noise.
 
 use super::{Noise, Points, REACH, WeightedPair};
 use std::ops::Range;
@@ -13,8 +13,8 @@ impl WeightedPair {
     pub(super) fn whole(&self, t: f64, points: &mut Points) {
         match self.noise {
             Noise::Gaussian(sd) => {
-                // The integrand is analytic up to the zeros of the mixtures at distance π·sd²/spread,
-                // so that the trapezoid rule converges like e^{-2π·distance/step}.
+                // The integrand is analytic up to the mixtures' zeros, at distance π·sd²/spread from the real
+                // axis. The trapezoid rule therefore converges like e^{-2π·distance/step}.
                 let (low, high) = self.gaussian_range(sd, t);
                 let count = ((high - low) * (2.6 / sd).max(3.0 * self.spread() / (sd * sd))).ceil();
                 let step = (high - low) / count;
@@ -29,8 +29,8 @@ impl WeightedPair {
         match self.noise {
             Noise::Gaussian(sd) => {
                 let (low, high) = self.bounds(sd, tail);
-                // The loss is steepest at the top, and bends most where both parts of a mixture weigh
-                // the same.
+                // The loss is steepest at the upper end, and most curved where both components of a mixture
+                // have equal weight.
                 let slope = self.spread() / (sd * sd);
                 let steepest = (self.at(high).1 - self.at(high - 1e-3 * sd).1) / (1e-3 * sd);
                 let share = (steepest / slope).clamp(0.0, 0.5);
@@ -75,13 +75,14 @@ impl WeightedPair {
         }
     }
 
-    /// Laplace noise: the loss is constant outside all shifts, and smooth between two of them.
+    /// Integrates over Laplace noise, whose loss is constant beyond the outermost shifts and smooth between
+    /// adjacent shifts.
     fn laplace(&self, points: &mut Points, between: impl Fn(&Self, f64, f64, &mut Points)) {
         let Noise::Laplace(scale) = self.noise else { return };
         let mut corners: Vec<f64> = self.shifts().chain([0.0]).collect();
         corners.sort_by(f64::total_cmp);
         corners.dedup();
-        // ∫ of q beyond the outermost corner: its density there times the scale.
+        // The integral of q beyond an outermost corner is its density there times the scale.
         self.push(scale.ln(), corners[0], points);
         self.push(scale.ln(), corners[corners.len() - 1], points);
         for pair in corners.windows(2) {
@@ -89,10 +90,12 @@ impl WeightedPair {
         }
     }
 
-    /// Cells of the interval that are at most `widest` wide and cross no multiple of `spacing`.
+    /// Splits `interval` into cells that are at most `widest` wide and whose loss crosses no multiple of
+    /// `spacing`.
     fn cut(&self, interval: Range<f64>, spacing: f64, widest: f64, points: &mut Points) {
         let Range { start: mut x, end: to } = interval;
-        // An index, since a rounded quotient could ask for the same edge again.
+        // Track the edge by index, because recomputing it from a rounded quotient could give the same edge
+        // again.
         let mut edge_index = (self.at(x).1 / spacing).floor() + 1.0;
         let mut stride = widest;
         while x < to {
@@ -111,7 +114,7 @@ impl WeightedPair {
         }
     }
 
-    /// Point of the interval at which the loss, which rises, reaches `edge`, by secant steps from a guess.
+    /// Finds the point in `interval` at which the increasing loss reaches `edge`, using the secant method.
     fn crossing(&self, interval: Range<f64>, edge: f64, guess: f64, tolerance: f64) -> f64 {
         let Range { start: mut low, end: mut high } = interval;
         let mut x0 = low;
@@ -142,11 +145,11 @@ impl WeightedPair {
         }
     }
 
-    /// Distributions on integers and answers.
+    /// Adds the point masses of discrete noise and of randomised response.
     fn atoms(&self, points: &mut Points) {
         let (low, high, ln_norm) = match self.noise {
             Noise::DiscreteGaussian(sd) => {
-                // Far enough for orders up to a thousand deviations.
+                // This range is wide enough for orders up to a thousand standard deviations.
                 let far = (REACH * sd).max(2.0 * self.spread()) + 2.0;
                 let low = -far - self.spread();
                 let high = far + self.spread();

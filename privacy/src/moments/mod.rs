@@ -1,7 +1,7 @@
-//! Moments of the privacy loss of a ledger: `ln E_Q[e^{tL}]`, real and complex.
+//! Log-moments `ln E_Q[e^{tL}]` of a ledger's privacy loss, for real and complex `t`.
 //!
-//! `E_Q[e^L] = 1`, so that `E_Q[e^{tL}] − 1 = E_Q[e^{tL} − 1 − t(e^L − 1)]`. Summed in that form
-//! nothing cancels, and a loss of 1e-9 per round keeps its digits over a million rounds.
+//! Because `E_Q[e^L] = 1`, we have `E_Q[e^{tL}] − 1 = E_Q[e^{tL} − 1 − t(e^L − 1)]`. Summing the right-hand
+//! side avoids cancellation, so a loss of 1e-9 per round stays accurate over a million rounds.
 
 mod vertical;
 
@@ -12,17 +12,17 @@ use crate::{
     loss::{Loss, Points},
 };
 
-/// The one of two neighbouring data sets that the loss is taken under.
+/// Which of the two neighbouring datasets the privacy loss is evaluated under.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// `ln dP/dQ` under `P`: the unit is there.
+    /// The loss `ln dP/dQ` under `P`, where the unit is present.
     Remove,
-    /// `ln dQ/dP` under `Q`.
+    /// The loss `ln dQ/dP` under `Q`, where the unit is absent.
     Add,
 }
 
 impl Direction {
-    /// The exponent `t` for which `E_Q[e^{t ln dP/dQ}]` is `E[e^{sL}]` of this direction.
+    /// Returns the exponent `t` for which `E_Q[e^{t ln dP/dQ}]` equals `E[e^{sL}]` in this direction.
     pub(crate) fn exponent(self, s: f64) -> f64 {
         match self {
             Self::Remove => s + 1.0,
@@ -31,22 +31,22 @@ impl Direction {
     }
 }
 
-/// The losses of a ledger's distinct events, with their counts, without the tails.
+/// The privacy losses of a ledger's distinct events and their counts, with the tails truncated.
 ///
-/// A very unlikely, very large loss would dominate the moments and say nothing about δ: its mass is
-/// added to δ instead.
+/// A very large but very unlikely loss would dominate the moments without affecting δ, so its mass is added
+/// to δ instead.
 #[derive(Debug, Clone)]
 pub(crate) struct Composition {
     pub(crate) parts: Vec<(Loss, f64)>,
-    /// Mass that one application may lose at either end.
+    /// Probability mass truncated from each tail of a single application.
     pub(crate) tail: f64,
-    /// Mass that all applications lose together.
+    /// Total probability mass truncated over all applications.
     pub(crate) lost: f64,
 }
 
 impl Composition {
-    /// The composition without tails of a mass of `lost` together; `None` when an event has no dominating
-    /// pair.
+    /// Builds the composition, truncating tails of total mass `lost`. Returns `None` if an event has no
+    /// dominating pair.
     pub(crate) fn of(ledger: &Ledger, group: u32, lost: f64) -> Option<Self> {
         let part = |(event, count)| Some((Loss::of(event, ledger.adjacency(), group)?, count));
         let parts: Vec<(Loss, f64)> = ledger.merged().into_iter().map(part).collect::<Option<_>>()?;
@@ -55,27 +55,28 @@ impl Composition {
         Some(Self { parts, tail, lost: 2.0 * tail * count })
     }
 
-    /// Largest difference between the losses of one event.
+    /// Returns the widest range of losses of any single event.
     pub(crate) fn widest(&self) -> f64 {
         let one = |points: &Points| points.range().1 - points.range().0;
         self.points(1.0, 0.0).iter().map(one).fold(0.0, f64::max)
     }
 
-    /// Part of δ that is left for losses that were not cut off.
+    /// Returns the part of `delta` that remains after the truncated tails.
     ///
     /// # Errors
-    /// If hardly anything is.
+    /// Fails if at most half of it remains.
     pub(crate) fn rest(&self, delta: f64) -> Result<f64, Refusal> {
         let rest = delta - self.lost;
         if rest > 0.5 * delta { Ok(rest) } else { Err(Refusal::TooSmall) }
     }
 
-    /// The points of each part for exponents up to `t` and this much oscillation.
+    /// Returns each event's quadrature points, for exponents with real part up to `t` and imaginary part up
+    /// to `oscillation`.
     pub(crate) fn points(&self, t: f64, oscillation: f64) -> Vec<Points> {
         self.parts.iter().map(|(loss, _)| loss.without_tails(self.tail, t, oscillation)).collect()
     }
 
-    /// The least and the largest loss of the whole ledger.
+    /// Returns the smallest and largest total loss of the ledger.
     pub(crate) fn range(&self, direction: Direction) -> (f64, f64) {
         let mut low = 0.0;
         let mut high = 0.0;
@@ -91,7 +92,7 @@ impl Composition {
         if symmetric { &[Direction::Remove] } else { &[Direction::Remove, Direction::Add] }
     }
 
-    /// `F`, `F'` and `F''` at a real `s`.
+    /// Returns the cumulant generating function `F` and its derivatives `F'` and `F''` at a real `s`.
     pub(crate) fn derivatives(&self, direction: Direction, s: f64) -> [f64; 3] {
         let t = direction.exponent(s);
         let sign = if direction == Direction::Remove { 1.0 } else { -1.0 };
@@ -107,7 +108,7 @@ impl Composition {
 }
 
 impl Points {
-    /// `ln E_Q[e^{tL}]`.
+    /// Returns `ln E_Q[e^{tL}]`.
     pub(crate) fn ln_moment(&self, t: f64) -> f64 {
         let top = self.top(t);
         if top > 300.0 {
@@ -117,13 +118,13 @@ impl Points {
         self.iter().map(|(ln_q, loss)| excess(ln_q, loss, t)).sum::<f64>().ln_1p()
     }
 
-    /// `K = ln E_Q[e^{tL}]` and its first two derivatives in `t`.
+    /// Returns `K = ln E_Q[e^{tL}]` and its first two derivatives in `t`.
     pub(crate) fn derivatives(&self, t: f64) -> [f64; 3] {
         let top = self.top(t).max(0.0);
         let [mut first, mut second, mut sum] = [0.0; 3];
         for (ln_q, loss) in self.iter() {
             let tilted = (ln_q + t * loss - top).exp();
-            // E_Q[e^L − 1] = 0 is taken off so that E_Q[L] keeps its digits.
+            // Subtract E_Q[e^L − 1], which is 0, to avoid cancellation in E_Q[L].
             let centred = if top < 300.0 { (ln_q - top).exp() * loss.exp_m1() } else { 0.0 };
             sum += tilted;
             first += tilted * loss - if centred.is_finite() { centred } else { 0.0 };
@@ -134,7 +135,7 @@ impl Points {
         [self.ln_moment(t), first, second - first * first]
     }
 
-    /// `E_Q[(e^L − 1)^n]` for an even `n`, in logarithms.
+    /// Returns `ln E_Q[(e^L − 1)^n]` for an even `n`.
     pub(crate) fn ln_central(&self, n: i32) -> f64 {
         let terms = self.iter().map(|(ln_q, loss)| {
             let ln_size = if loss > 30.0 { loss } else { loss.exp_m1().abs().ln() };

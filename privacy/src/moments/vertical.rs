@@ -1,31 +1,31 @@
-//! Moments along a vertical line of the complex plane: what does not change along it is computed once,
-//! so that a node costs one sine and cosine a point.
+//! Moments along a vertical line in the complex plane. Terms that are constant along the line are
+//! precomputed, so each contour node costs one sine and one cosine per quadrature point.
 
 use crate::{
     loss::Points,
     numeric::{complex::Complex, trigonometry},
 };
 
-/// Points whose share of the moment is below this are left out.
+/// Points that contribute less than this fraction of the moment are omitted.
 const NEGLIGIBLE: f64 = 1e-24;
 const LANES: usize = 8;
 
-/// `E_Q[e^{tL}]` for `t = re + i·im` with one `re`.
+/// Evaluates `E_Q[e^{tL}]` for `t = re + i·im` with a fixed `re`.
 pub(crate) struct Vertical {
-    /// L/2.
+    /// Half the loss at each point, L/2.
     halves: Vec<[f64; LANES]>,
-    /// `q·e^{re·L − top}`.
+    /// The weight of each point, `q·e^{re·L − top}`.
     weights: Vec<[f64; LANES]>,
     top: f64,
-    /// Without the imaginary part: the moment over `e^top`, or, when `top` is 0, less 1.
+    /// The moment at `im` = 0, divided by `e^top`. If `top` is 0, it is the moment minus 1.
     real: f64,
-    /// `E_Q[e^L − 1]` of the quadrature, which is taken off as in [`Points::ln_moment`].
+    /// The quadrature's value of `E_Q[e^L − 1]`, which is subtracted as in [`Points::ln_moment`].
     slope: f64,
     largest: f64,
 }
 
 impl Vertical {
-    /// The line through the real exponent `re`.
+    /// Prepares the line through the real exponent `re`.
     pub(crate) fn new(points: &Points, re: f64) -> Self {
         let most = points.top(re);
         let top = if most > 300.0 { most } else { 0.0 };
@@ -52,12 +52,12 @@ impl Vertical {
         }
     }
 
-    /// Number of points.
+    /// Returns the number of points, including padding.
     pub(crate) fn len(&self) -> usize {
         self.halves.len() * LANES
     }
 
-    /// `ln E_Q[e^{tL}]`.
+    /// Returns `ln E_Q[e^{tL}]` at imaginary part `im`.
     pub(crate) fn ln_moment(&self, im: f64) -> Complex {
         let mut squares = [0.0; LANES];
         let mut products = [0.0; LANES];

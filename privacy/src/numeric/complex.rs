@@ -1,4 +1,4 @@
-//! Complex numbers: only what the contour accountant and the Fourier transform need.
+//! Minimal complex arithmetic for the contour accountant and the Fourier transform.
 
 use std::ops::{Add, Mul, Sub};
 
@@ -40,7 +40,7 @@ impl Complex {
         Self::new(self.norm().ln(), libm::atan2(self.im, self.re))
     }
 
-    /// `ln(1 + self)` with its relative precision near 0.
+    /// Returns `ln(1 + self)`, accurately near 0.
     pub(crate) fn ln_1p(self) -> Self {
         let excess = self.re.mul_add(2.0 + self.re, self.im * self.im);
         Self::new(0.5 * excess.ln_1p(), libm::atan2(self.im, 1.0 + self.re))

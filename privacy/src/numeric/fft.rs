@@ -1,4 +1,4 @@
-//! The discrete Fourier transform of a length that is a power of two (Cooley and Tukey 1965).
+//! The fast Fourier transform for power-of-two lengths (Cooley and Tukey 1965).
 
 use super::complex::Complex;
 

@@ -1,5 +1,5 @@
-//! The numbers below the accountants: special functions that keep their relative precision in the
-//! tails, complex exponentials, a Fourier transform, roots. All of it is private to the crate.
+//! Internal numerical routines for the accountants: special functions that stay accurate in the tails,
+//! complex arithmetic, the Fourier transform and root finding.
 
 pub(crate) mod complex;
 pub(crate) mod fft;

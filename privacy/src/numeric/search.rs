@@ -1,8 +1,9 @@
-//! One-dimensional searches on functions that are known to be monotone or to have one minimum.
+//! One-dimensional root finding and minimisation for monotone or unimodal functions.
 
-/// The point in `[low, high]` where `below` changes from true to false, by `steps` halvings. Returns
-/// the last interval: `below` holds at its left end or that end is `low`, and fails at its right end
-/// or that end is `high`.
+/// Finds where `below` changes from true to false in `[low, high]`, using at most `steps` bisections.
+///
+/// Returns the final interval. `below` is true at its left end and false at its right end, unless that end
+/// never moved.
 pub(crate) fn bisect(mut low: f64, mut high: f64, steps: u32, below: impl Fn(f64) -> bool) -> (f64, f64) {
     for _ in 0..steps {
         let middle = f64::midpoint(low, high);
@@ -18,8 +19,8 @@ pub(crate) fn bisect(mut low: f64, mut high: f64, steps: u32, below: impl Fn(f64
     (low, high)
 }
 
-/// The argument and value of the least value of a function with one minimum on `[low, high]`, by
-/// golden sections until the interval is `tolerance` wide.
+/// Minimises a unimodal function on `[low, high]` by golden-section search, until the interval is `tolerance`
+/// wide. Returns the argument and the value.
 pub(crate) fn minimise(mut low: f64, mut high: f64, tolerance: f64, f: impl Fn(f64) -> f64) -> (f64, f64) {
     const SECTION: f64 = 0.618_033_988_749_894_9;
     let mut a = high - SECTION * (high - low);

@@ -1,4 +1,4 @@
-//! The normal distribution and binomial coefficients, in logarithms where tails matter.
+//! The normal distribution and binomial coefficients, computed in log space where tail accuracy matters.
 
 use std::f64::consts::{FRAC_1_SQRT_2, PI};
 
@@ -29,7 +29,7 @@ pub(crate) fn ln_normal_cdf(x: f64) -> f64 {
     -0.5 * x * x - (-x).ln() - LN_SQRT_TAU + f64::ln_1p(sum)
 }
 
-/// Φ⁻¹, by Newton steps on ln Φ from the tail's asymptote; `p` in (0, 1).
+/// Returns Φ⁻¹(`p`) for `p` in (0, 1), using Newton's method on ln Φ from an asymptotic starting point.
 pub(crate) fn normal_quantile(p: f64) -> f64 {
     if p > 0.5 {
         return -normal_quantile(1.0 - p);
@@ -53,7 +53,7 @@ pub(crate) fn ln_binomial(n: f64, k: f64) -> f64 {
     libm::lgamma(n + 1.0) - libm::lgamma(k + 1.0) - libm::lgamma(n - k + 1.0)
 }
 
-/// `P(Binomial(n, p) > k)`, summed from the mode outwards so that small tails keep their precision.
+/// Returns `P(Binomial(n, p) > k)`. Terms are summed away from the mode, so small tails keep their precision.
 pub(crate) fn binomial_tail(n: u64, p: f64, k: u64) -> f64 {
     if k >= n {
         return 0.0;
@@ -64,7 +64,7 @@ pub(crate) fn binomial_tail(n: u64, p: f64, k: u64) -> f64 {
     let ln_term =
         |i: u64| ln_binomial(n as f64, i as f64) + i as f64 * p.ln() + (n - i) as f64 * (-p).ln_1p();
     let odds = p / (1.0 - p);
-    // Upwards from k + 1 where the terms fall, or one minus the sum downwards from k.
+    // Above the mean, sum upwards from k + 1. Otherwise sum downwards from k and take the complement.
     let upper = (k + 1) as f64 > n as f64 * p;
     let mut term = ln_term(if upper { k + 1 } else { k }).exp();
     let mut sum = 0.0;

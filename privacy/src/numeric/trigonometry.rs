@@ -1,12 +1,12 @@
-//! Sine and cosine of several numbers at once, without a branch, so that the compiler can use vectors.
+//! Branch-free sine and cosine of arrays, which the compiler can vectorise.
 //!
-//! The contour accountant spends its time in them. Reduction by Cody and Waite (1980) with π/2 in three
-//! parts, polynomials of fdlibm.
+//! These dominate the running time of the contour accountant. Range reduction follows Cody and Waite (1980),
+//! with π/2 split into three parts. The polynomials are from fdlibm.
 
-/// Beyond it the reduction is not exact.
+/// Largest argument for which the range reduction is exact.
 pub(crate) const LARGEST: f64 = 1e6;
 
-/// Adding it to a number of at most 2^51 leaves the nearest integer in the lowest bits.
+/// Adding this to a number of magnitude at most 2^51 leaves the nearest integer in the lowest bits.
 const TO_INTEGER: f64 = 6_755_399_441_055_744.0;
 const HALF_PI: [f64; 3] = [1.570_796_326_734_125_6, 6.077_100_506_303_966e-11, 2.022_266_248_795_950_6e-21];
 const SINE: [f64; 6] = [
@@ -26,7 +26,7 @@ const COSINE: [f64; 6] = [
     -1.135_964_755_778_819_5e-11,
 ];
 
-/// `sin x` and `cos x` for `|x|` up to [`LARGEST`], off by less than 1e-15.
+/// Returns `sin x` and `cos x` for `|x|` up to [`LARGEST`], with an error below 1e-15.
 #[inline]
 pub(crate) fn sin_cos<const N: usize>(x: [f64; N]) -> ([f64; N], [f64; N]) {
     let mut sines = [0.0; N];

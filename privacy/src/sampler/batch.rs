@@ -1,9 +1,9 @@
-//! Attempts by the hundred: what 64 bits decide is decided for all of a batch without a branch, so that
-//! the compiler can use the vectors of the machine; the few that they leave open follow one by one.
+//! Batched rejection sampling. Most attempts are decided by their first 64 random bits, in a branch-free loop
+//! that the compiler vectorises. The few undecided attempts are then resolved one at a time.
 //!
-//! All of it is integers, so that every machine draws the same from the same key.
+//! The batched path uses only integer arithmetic, so every machine gets the same noise from the same key.
 //!
-//! Looking slots up is a loop of its own without vectors: gathers cost twice as much.
+//! Table lookups are in a separate scalar loop, because SIMD gathers cost twice as much.
 #![allow(clippy::inline_always, reason = "a loop is compiled for a machine only with all that it calls")]
 #![allow(clippy::needless_bitwise_bool, reason = "a branch would keep the loop from being vectorised")]
 
@@ -15,14 +15,15 @@ use super::{
 };
 use simd::vectorised;
 
-/// Attempts at a time.
+/// Number of attempts per batch.
 const BATCH: usize = 512;
-/// Attempts that are added side by side if none of them was dropped.
+/// Number of samples that are added with SIMD when none of them was rejected.
 const GROUP: usize = 16;
-/// Instead of noise: the attempt was in vain.
+/// Sentinel for a rejected attempt.
 const DROPPED: i64 = i64::MIN;
 
-/// The 64 bits of an attempt, from the highest on: slot, fraction of the slot, offset, trial, sign.
+/// The 64 random bits of one attempt. From the most significant bit: alias table slot, fraction within the
+/// slot, offset within the block, acceptance trial, sign.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Word(pub(super) u64);
 
@@ -37,7 +38,7 @@ impl Word {
         self.0 >> (64 - SLOT_BITS - CUT_BITS) & ((1 << CUT_BITS) - 1)
     }
 
-    /// The offset with eight more bits, which matter where blocks are wide.
+    /// Returns the offset extended by the eight bits of `low`, which matter only for wide blocks.
     #[inline(always)]
     pub(super) fn offset(self, low: u8) -> u64 {
         let leading = self.0 >> (TRIAL_BITS + 1) & ((1 << NARROW_BITS) - 1);
@@ -50,7 +51,7 @@ impl Word {
     }
 }
 
-/// The noise of an attempt that its bits decide, and whether they do.
+/// Returns the candidate noise of an attempt, and whether more random bits are needed to decide it.
 #[inline(always)]
 fn propose(table: &Table, slot: Slot, word: Word, low: u8) -> (i64, bool) {
     let (block, sure) = slot.choose(word.slot(), word.fraction() < slot.cut());
@@ -62,19 +63,19 @@ fn propose(table: &Table, slot: Slot, word: Word, low: u8) -> (i64, bool) {
 fn noise(table: &Table, word: Word, low: u8, block: u64) -> i64 {
     let size = table.shape.position(block, word.offset(low)) as i64;
     let sign = ((word.0 & 1) as i64).wrapping_neg();
-    // 0 of the discrete law has one sign only.
+    // For the discrete Gaussian, reject −0 so that 0 is not counted twice.
     let twice = (table.kind == Kind::Discrete) & (size.wrapping_add(sign) == -1);
     if twice { DROPPED } else { (size ^ sign).wrapping_sub(sign) }
 }
 
-/// An attempt that its bits do not decide.
+/// Resolves an attempt that its first 64 bits left undecided.
 fn decide(table: &Table, word: Word, low: u8, random: &mut impl Rng) -> i64 {
     let block = table.block(word, random);
     let kept = table.accepts(block, word.offset(low), word.trial(), random);
     if kept { noise(table, word, low, block) } else { DROPPED }
 }
 
-/// One draw.
+/// Samples one noise value.
 pub(super) fn single(table: &Table, random: &mut impl Rng) -> i64 {
     loop {
         let word = Word(random.next_u64());
@@ -87,14 +88,14 @@ pub(super) fn single(table: &Table, random: &mut impl Rng) -> i64 {
     }
 }
 
-/// A batch of attempts, and what became of them.
+/// A batch of sampling attempts and their outcomes.
 #[derive(Debug)]
 pub(super) struct Batch {
     words: [u8; 8 * BATCH],
     low: [u8; BATCH],
     slots: [Slot; BATCH],
     pub(super) noise: [i64; BATCH],
-    /// Not 0: the attempt is open.
+    /// Non-zero for each attempt that is still undecided.
     pub(super) open: [u8; BATCH],
 }
 
@@ -119,7 +120,7 @@ impl Batch {
         Word(u64::from_le_bytes(self.words.as_chunks().0[i]))
     }
 
-    /// Proposes for all, with the widest vectors that this machine has.
+    /// Computes the candidates of all attempts, using the widest SIMD instructions available.
     pub(super) fn propose(&mut self, table: &Table) {
         self.look(table);
         vectorised(
@@ -128,7 +129,7 @@ impl Batch {
         );
     }
 
-    /// Apart from the rest, since vectors are slow at it.
+    /// Looks up each attempt's slot. This is a separate scalar loop, because SIMD gathers are slow.
     #[inline(never)]
     pub(super) fn look(&mut self, table: &Table) {
         let (words, _) = self.words.as_chunks();
@@ -157,7 +158,7 @@ impl Batch {
     }
 }
 
-/// Adds a draw, times `unit`, to each number, wrapping on overflow.
+/// Adds a noise sample multiplied by `unit` to each element of `sum`, wrapping on overflow.
 pub(super) fn add(table: &Table, mut sum: &mut [i64], unit: i64, random: &mut impl Rng) {
     let mut batch = Batch::EMPTY;
     while !sum.is_empty() {
@@ -172,7 +173,8 @@ pub(super) fn add(table: &Table, mut sum: &mut [i64], unit: i64, random: &mut im
     }
 }
 
-/// Adds the noise that was not dropped to the first numbers, as far as there are any; gives how many got one.
+/// Adds the accepted samples to the leading elements of `sum`. Returns the number of elements that received
+/// noise.
 #[inline(always)]
 fn add_kept(noise: &[i64; BATCH], sum: &mut [i64], unit: i64) -> usize {
     let mut at = 0;

@@ -1,10 +1,10 @@
-//! Numbers in [0, 1) with 384 binary digits, and e^{−x} of a rational x with a known error.
+//! 384-bit fixed-point numbers in [0, 1), and e^{−x} for rational x with a known error bound.
 
 use std::sync::LazyLock;
 
 const LIMBS: usize = 6;
 
-/// Value: Σ limb_i · 2^{−64(i+1)}. All operations round down.
+/// A fixed-point number with value Σ limb_i · 2^{−64(i+1)}. All operations round down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Fixed(pub(super) [u64; LIMBS]);
 
@@ -12,7 +12,7 @@ impl Fixed {
     pub(super) const ZERO: Self = Self([0; LIMBS]);
     const ALMOST_ONE: Self = Self([u64::MAX; LIMBS]);
 
-    /// `numerator / denominator` for a numerator below the denominator; both below 2^127.
+    /// Returns `numerator / denominator`. Requires `numerator < denominator < 2^127`.
     pub(super) fn ratio(numerator: u128, denominator: u128) -> Self {
         debug_assert!(numerator < denominator && denominator < 1 << 127);
         let mut limbs = [0; LIMBS];
@@ -54,7 +54,7 @@ impl Fixed {
         difference
     }
 
-    /// The product with a whole number; it must be below 1.
+    /// Multiplies by an integer. The product must be below 1.
     #[inline(never)]
     pub(super) fn times(self, factor: u64) -> Self {
         let mut product = Self::ZERO;
@@ -109,10 +109,10 @@ impl Fixed {
         shifted
     }
 
-    /// e^{−x} for `x = whole + part` and `whole < 1024`, off by less than 2⁻³⁵⁰.
+    /// Returns e^{−x} for `x = whole + part` with `whole < 1024`. The error is below 2⁻³⁵⁰.
     ///
-    /// The alternating series at x/2¹⁶ has an error below 2⁻³⁸⁰, which sixteen squarings multiply by at
-    /// most 2¹⁷; products by powers of e^{−1} add a few units of the last place.
+    /// The alternating series at x/2¹⁶ has an error below 2⁻³⁸⁰, which sixteen squarings multiply by at most
+    /// 2¹⁷. Multiplying by powers of e^{−1} adds a few units in the last place.
     pub(super) fn exp_negative(whole: u32, part: Self) -> Self {
         static INVERSE_E: LazyLock<Fixed> = LazyLock::new(|| series(Fixed::ALMOST_ONE));
         let fraction = series(part);
@@ -148,7 +148,7 @@ impl Fixed {
 fn series(x: Fixed) -> Fixed {
     const HALVINGS: u32 = 16;
     let x = x.shift_right(HALVINGS);
-    // 1 − e^{−y} = y − y²/2 + y³/6 − …, positive and negative terms apart.
+    // Sum the positive and negative terms of 1 − e^{−y} = y − y²/2 + y³/6 − … separately.
     let mut plus = x;
     let mut minus = Fixed::ZERO;
     let mut term = x;

@@ -1,10 +1,11 @@
-//! Source of the noise's randomness: a secret key of the run, a key of each release derived
-//! from it, and a stream for each shard of each vector of that release.
+//! Key hierarchy for noise: a secret key per run, a derived key per release, and a stream per shard of each
+//! vector.
 //!
-//! A release that is retried gets the same noise, whatever the number of threads and wherever it
-//! crashed before: two releases of one sum with fresh noise would have to be paid for twice. Two
-//! *different* sums must never meet the same noise, since their difference would be bare: number
-//! releases such that a sum which changed after it may have been seen has a number of its own.
+//! A retried release gets identical noise, regardless of the thread count or of where a crash occurred.
+//! Releasing one sum twice with fresh noise would cost privacy budget twice.
+//!
+//! Two *different* sums must never get the same noise, because their difference would be revealed exactly. If
+//! a sum changes after it may have been observed, the caller must give it a new release number.
 
 use std::{convert::Infallible, fmt};
 
@@ -16,18 +17,19 @@ use rand_chacha::{
 use super::Sampler;
 use keystream::{Columns, Wide};
 
-/// Elements in a shard: a unit of parallel work, and no parameter, since the noise depends on it.
+/// Number of elements in a shard, the unit of parallel work. It is not configurable, because the noise
+/// depends on it.
 pub const SHARD: usize = 1 << 16;
 
-/// The secret of a run: 256 bits from the operating system, never the seed of training.
+/// A run's secret noise key: 256 bits from the operating system, never derived from the training seed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key([u8; 32]);
 
-/// The secret of one release.
+/// The secret noise key of one release.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ReleaseKey(pub(super) [u8; 32]);
 
-/// Random bits of ChaCha20 that follow from a key: the same on every machine.
+/// A ChaCha20 random stream, identical on every machine for a given key.
 #[derive(Clone)]
 pub struct Stream(Cipher);
 
@@ -63,7 +65,7 @@ impl TryRng for Stream {
     }
 }
 
-// None may end in a log.
+// These `Debug` implementations keep secrets out of logs.
 impl fmt::Debug for Stream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Stream(secret)")
@@ -83,12 +85,12 @@ impl fmt::Debug for ReleaseKey {
 }
 
 impl Key {
-    /// A key of these bytes; whoever knows them can take the noise away.
+    /// Creates a key from `entropy`, which must stay secret because it suffices to remove the noise.
     pub fn new(entropy: [u8; 32]) -> Self {
         Self(entropy)
     }
 
-    /// The key of one release, such as a round.
+    /// Derives the key of one release, such as a round.
     pub fn release(&self, number: u64) -> ReleaseKey {
         let mut bytes = [0; 32];
         stream(self.0, number).fill_bytes(&mut bytes);
@@ -97,7 +99,7 @@ impl Key {
 }
 
 impl ReleaseKey {
-    /// The stream of one shard of one vector of the release.
+    /// Returns the random stream for one shard of one vector.
     pub fn stream(&self, vector: u32, shard: u32) -> Stream {
         let number = u64::from(vector) << 32 | u64::from(shard);
         Stream(match Wide::new(self.0, number) {
@@ -106,19 +108,19 @@ impl ReleaseKey {
         })
     }
 
-    /// Gives the bytes of the stream many at a time and in another order.
+    /// Returns the same stream in batches, in column order.
     pub(super) fn columns(&self, vector: u32, shard: u32) -> Columns {
         let number = u64::from(vector) << 32 | u64::from(shard);
         Columns::new(self.0, number, stream(self.0, number))
     }
 
-    /// Adds noise to one shard of a vector, in units of which the sampler's quantum has `unit`.
+    /// Adds noise to one shard of a vector. Each sample is multiplied by `unit`.
     pub fn noise_shard(&self, sampler: &Sampler, vector: u32, shard: u32, sum: &mut [i64], unit: i64) {
         sampler.add_scaled_noise(sum, unit, &mut self.stream(vector, shard));
     }
 }
 
-/// The shards of a vector, which may be worked on in any order and at the same time.
+/// Splits a vector into numbered shards, which can be processed in any order or in parallel.
 pub fn shards(sum: &mut [i64]) -> impl Iterator<Item = (u32, &mut [i64])> {
     sum.chunks_mut(SHARD).enumerate().map(|(index, shard)| (index as u32, shard))
 }

@@ -1,13 +1,13 @@
-//! Skellam noise, drawn exactly: the difference of two Poisson numbers with half of the variance each
-//! (Agarwal, Kairouz and Liu 2021). Unlike Gaussian noise on integers it adds up: a sum of shares is Skellam
-//! noise of the whole variance.
+//! Exact sampling of Skellam noise: the difference of two Poisson variables, each with half the variance
+//! (Agarwal, Kairouz and Liu 2021). Unlike the discrete Gaussian, it is closed under addition, so a sum of
+//! shares is again Skellam noise.
 //!
-//! A Poisson number is found in a table of cumulated probabilities to 192 bits, which come from the ratios
-//! `λ/k` of neighbours in 384-bit arithmetic; 64 random bits decide nearly always, else 128 more do. The law
-//! is exact but for tails of mass below 2⁻¹³⁰. The table is as long as the noise is wide, so that this is for
-//! the coarse grids of noise shares.
+//! Poisson samples come from a 192-bit table of cumulative probabilities, computed from the ratios `λ/k` of
+//! adjacent terms in 384-bit arithmetic. 64 random bits almost always decide a sample, and 128 more are used
+//! otherwise. The distribution is exact except for tails of mass below 2⁻¹³⁰.
 //!
-//! Variances go up to 2^20 a share; a plan takes the next coarser grid where that is not enough.
+//! The table grows with the standard deviation, so this sampler suits the coarse grids of noise shares. The
+//! variance of a share is limited to 2^20, and the plan chooses a coarser grid if it would be larger.
 
 use std::num::NonZeroU64;
 
@@ -15,11 +15,11 @@ use rand_chacha::rand_core::Rng;
 
 use super::fixed::Fixed;
 
-/// Largest variance: a table of about 20,000 rows.
+/// Maximum variance, which needs a table of about 20,000 rows.
 pub const MOST_VARIANCE: u64 = 1 << 20;
 
 const GUIDE_BITS: u32 = 12;
-/// The weight of the most likely number: the sum of all is below 1/2.
+/// The mode has weight 2^-`MODE_BITS`, which keeps the sum of all weights below 1/2.
 const MODE_BITS: u32 = 16;
 
 /// The variance is out of range.
@@ -27,24 +27,26 @@ const MODE_BITS: u32 = 16;
 #[error("the variance of Skellam noise is {0}, expected a whole number from 1 to 2^20")]
 pub struct VarianceError(pub u64);
 
-/// A sampler for one variance; the table costs up to 0.1 s, so keep it for a whole run.
+/// An exact Skellam sampler for one variance. Building its table takes up to 0.1 s, so reuse it for the whole
+/// run.
 #[derive(Debug, Clone)]
 pub struct Skellam {
     variance: u64,
-    /// The least Poisson number of the table.
+    /// The Poisson value of the table's first row.
     first: u64,
-    /// Cumulated probabilities: their first 64 bits, and 192; the last end is beyond all.
+    /// The leading 64 bits of each cumulative probability. `exact` has 192 bits, and the last entry is the
+    /// maximum value.
     leading: Vec<u64>,
     exact: Vec<[u64; 3]>,
-    /// The first row that a draw with these leading bits may lie in.
+    /// For each value of a random word's leading bits, the first row that it can select.
     guide: Vec<u32>,
 }
 
 impl Skellam {
-    /// A sampler for noise of this variance, in squared units of the grid.
+    /// Creates a sampler with this variance, in squared units of the grid.
     ///
     /// # Errors
-    /// If the variance is above [`MOST_VARIANCE`].
+    /// Fails if the variance is above [`MOST_VARIANCE`].
     pub fn new(variance: NonZeroU64) -> Result<Self, VarianceError> {
         let variance = variance.get();
         if variance > MOST_VARIANCE {
@@ -68,17 +70,17 @@ impl Skellam {
         Ok(Self { variance, first, leading, exact, guide })
     }
 
-    /// The variance.
+    /// Returns the variance.
     pub fn variance(&self) -> u64 {
         self.variance
     }
 
-    /// One draw.
+    /// Samples one value.
     pub fn sample(&self, random: &mut impl Rng) -> i64 {
         self.poisson(random) as i64 - self.poisson(random) as i64
     }
 
-    /// Adds a draw to each number of a sum, wrapping on overflow as the sum itself does.
+    /// Adds a noise sample to each element of `sum`, wrapping on overflow.
     pub fn add_noise(&self, sum: &mut [i64], random: &mut impl Rng) {
         for x in sum {
             *x = x.wrapping_add(self.sample(random));
@@ -102,9 +104,10 @@ impl Skellam {
     }
 }
 
-/// The least number whose weight counts, and the weights `∝ λ^k/k!` from there on, `λ = variance/2`.
+/// Returns the smallest k with a non-negligible Poisson weight, and the weights `∝ λ^k/k!` from there on, for
+/// `λ = variance/2`.
 fn poisson(variance: u64) -> (u64, Vec<Fixed>) {
-    // Below 2^-156 of the most likely one; what is left out is less than a few thousand times that.
+    // Drop weights below 2^-156 of the mode's weight. Their total is less than a few thousand times that.
     let counts = |weight: &Fixed| weight.0[..2] != [0, 0] || weight.0[2] >> 20 != 0;
     let mode = variance / 2;
     let top = Fixed::ratio(1, 1 << MODE_BITS);
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
     use crate::sampler::Key;
 
-    /// `P(A − B = x)` by summing over B.
+    /// Returns `P(A − B = x)` for Poisson variables A and B, by summing over B.
     fn probability(variance: u64, x: i64) -> f64 {
         let rate = 0.5 * variance as f64;
         let ln = |k: i64| k as f64 * rate.ln() - rate - libm::lgamma(k as f64 + 1.0);
@@ -151,7 +154,8 @@ mod tests {
         sum
     }
 
-    /// χ² against the law, over cells of about half a deviation, as a standard normal score.
+    /// Returns the χ² statistic against the exact distribution as a z-score, using bins of about half a
+    /// standard deviation.
     fn score(draws: &[i64], variance: u64) -> f64 {
         let width = ((0.5 * (variance as f64).sqrt()) as i64).max(1);
         let reach = 8 * ((variance as f64).sqrt() as i64 + 1) / width;
@@ -174,7 +178,7 @@ mod tests {
             let found = draws(variance, 100_000);
             let z = score(&found, variance);
             assert!(z.abs() < 4.5, "{variance}: {z}");
-            // The test can fail.
+            // Check that the test detects a wrong distribution.
             let wrong = |x: &i64| if variance < 1000 { x + i64::from(*x > 0) } else { x * 11 / 10 };
             let wrong: Vec<i64> = found.iter().map(wrong).collect();
             assert!(score(&wrong, variance) > 6.0, "{variance}");

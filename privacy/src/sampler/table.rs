@@ -1,30 +1,30 @@
-//! Blocks of the half line with exact probabilities, and the comparison that keeps or drops a point.
+//! The Gaussian sampler's table of exact block probabilities, and its acceptance test.
 //!
-//! Block `j` covers `[jw, (j+1)w)` with `w = 2^k` at most σ/32, and is drawn with a probability in
-//! proportion to `e^{−(jw)²/2σ²}`. A point at `(j + t)w` is kept with `e^{−κt(2j+t)}`, `κ = w²/2σ²`,
-//! which is never below 0.65.
+//! Block `j` covers `[jw, (j+1)w)`, where `w = 2^k` is at most σ/32. It is chosen with probability
+//! proportional to `e^{−(jw)²/2σ²}`. A point at `(j + t)w` is accepted with probability `e^{−κt(2j+t)}`,
+//! where `κ = w²/2σ²`. That probability is never below 0.65.
 //!
-//! Blocks are drawn by the alias method (Walker 1977; Vose 1991): a slot is one of two blocks, so that a
-//! draw needs one look at the table and no loop.
+//! Blocks are chosen with the alias method (Walker 1977; Vose 1991), which needs one table lookup and no
+//! loop. Each *slot* is divided at its *cut* between its own block and an alias block.
 #![allow(clippy::inline_always, reason = "a loop is compiled for a machine only with all that it calls")]
 
 use rand_chacha::rand_core::Rng;
 
 use super::{Kind, batch::Word, fixed::Fixed};
 
-/// There are fewer blocks than slots.
+/// Number of bits that select an alias table slot. There are always fewer blocks than slots.
 pub(super) const SLOT_BITS: u32 = 10;
 pub(super) const SLOTS: usize = 1 << SLOT_BITS;
-/// Leading bits of where a slot changes from its own block to the other.
+/// Number of leading bits of a slot's cut that are stored in the table.
 pub(super) const CUT_BITS: u32 = 14;
-/// Leading bits of the trials below which a point is kept wherever it lies.
+/// Number of leading bits of the threshold below which a trial accepts every point of a block.
 pub(super) const SURE_BITS: u32 = 16;
-/// Bits of an offset in a block, and how many of them the 64 bits of an attempt hold.
+/// Number of bits in an offset within a block. `NARROW_BITS` of them come from an attempt's first 64 bits.
 pub(super) const OFFSET_BITS: u32 = 28;
 pub(super) const NARROW_BITS: u32 = 20;
 pub(super) const TRIAL_BITS: u32 = 19;
 
-/// Bound of the relative error of an exponential function in `f64`, with room.
+/// Conservative bound on the relative error of `exp` in `f64`.
 const EXP_ERROR: f64 = 3e-14;
 
 #[derive(Debug, Clone)]
@@ -32,17 +32,17 @@ pub(super) struct Table {
     pub(super) kind: Kind,
     pub(super) variance: u64,
     slots: Box<[Slot; SLOTS]>,
-    /// The cuts to 192 bits.
+    /// Each slot's cut, to 192 bits.
     pub(super) exact_cuts: Vec<[u64; 3]>,
     pub(super) shape: Shape,
-    /// Bits of the offset that are drawn with each attempt.
+    /// Number of offset bits generated for each attempt.
     pub(super) known_bits: u32,
     pub(super) kappa: f64,
     pub(super) exact_kappa: Fixed,
 }
 
-/// How the integer follows from a block and an offset: `(block·2^bits + offset + round) >> shift`, with
-/// the leading `bits` of the offset.
+/// Maps a block and an offset to an integer: `(block·2^bits + offset + round) >> shift`, using the leading
+/// `bits` of the offset.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shape {
     bits: u32,
@@ -59,7 +59,7 @@ impl Shape {
         Self { bits, round: (1 << shift) >> 1, shift }
     }
 
-    /// The integer at an offset in a block.
+    /// Returns the integer at `offset` in `block`.
     #[inline(always)]
     pub(super) fn position(self, block: u64, offset: u64) -> u64 {
         let place = block
@@ -69,8 +69,8 @@ impl Shape {
     }
 }
 
-/// Facts of a slot that one look gives: from the lowest bit on, its cut, its other block, and for its own and
-/// for the other the trials that are sure.
+/// A packed alias table entry. From the least significant bit: the cut, the alias block, and the
+/// certain-acceptance thresholds of the slot's own block and of its alias.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slot(u64);
 
@@ -91,7 +91,7 @@ impl Slot {
         self.0 >> 16 & 0x3ff
     }
 
-    /// A block and the leading bits of its sure trials.
+    /// Returns the chosen block and its certain-acceptance threshold.
     #[inline(always)]
     pub(super) fn choose(self, own: u64, is_own: bool) -> (u64, u64) {
         let sure = if is_own { self.0 >> 26 } else { self.0 >> 43 };
@@ -132,13 +132,13 @@ impl Table {
         }
     }
 
-    /// All slots, and bits, round and shift of the shape.
+    /// Returns the packed slots and the shape's `bits`, `round` and `shift`.
     pub(super) fn looks(&self) -> (Vec<u64>, [u64; 3]) {
         let Shape { bits, round, shift } = self.shape;
         (self.slots.iter().map(|slot| slot.0).collect(), [bits.into(), round, shift.into()])
     }
 
-    /// Whether an attempt needs more bits of the offset than its 64 bits hold.
+    /// Returns whether an attempt needs more offset bits than its first 64 bits provide.
     #[inline]
     pub(super) fn wide(&self) -> bool {
         self.known_bits > NARROW_BITS
@@ -149,7 +149,7 @@ impl Table {
         self.slots[word.slot() as usize]
     }
 
-    /// The block that a draw lies in; where its bits meet the cut of its slot, more bits decide.
+    /// Returns the block that `word` selects. A tie with the slot's cut is broken with more random bits.
     pub(super) fn block(&self, word: Word, random: &mut impl Rng) -> u64 {
         let slot = self.slot(word);
         let is_own = if word.fraction() == slot.cut() {
@@ -166,8 +166,8 @@ impl Table {
         slot.choose(word.slot(), is_own).0
     }
 
-    /// Whether a point is kept. The bits of its offset and of the trial that are not drawn yet leave an
-    /// interval for either; if they do not decide, more are drawn.
+    /// Returns whether a point is accepted. The bits generated so far confine the offset and the trial to
+    /// intervals. If those intervals do not decide, more bits are generated.
     pub(super) fn accepts(&self, block: u64, offset: u64, trial: u64, random: &mut impl Rng) -> bool {
         let (known, bits) = self.known(offset);
         let cell = 2.0_f64.powi(-(bits as i32));
@@ -184,15 +184,15 @@ impl Table {
         self.accepts_exactly(block, offset, trial, random)
     }
 
-    /// Part of an offset that is drawn and counts, and its bits. Below the resolution of the integers nothing
-    /// of a discrete law counts.
+    /// Returns the significant known bits of `offset`, and their number. For the discrete Gaussian, bits
+    /// below integer resolution are ignored.
     fn known(&self, offset: u64) -> (u64, u32) {
         let bits = if self.kind == Kind::Discrete { self.shape.bits } else { self.known_bits };
         (offset >> (OFFSET_BITS - bits), bits)
     }
 
-    /// Decides with 192 more bits of the trial and of the offset. The chance that even these leave it
-    /// open is below 2⁻²⁰⁰; then the point is dropped.
+    /// Decides acceptance with 192 more bits each of the trial and the offset. The probability that these
+    /// bits are insufficient is below 2⁻²⁰⁰, and the point is then rejected.
     #[cold]
     pub(super) fn accepts_exactly(&self, block: u64, offset: u64, trial: u64, random: &mut impl Rng) -> bool {
         let (known, bits) = self.known(offset);
@@ -216,7 +216,7 @@ pub(super) struct Ratio {
     pub(super) denominator: u128,
 }
 
-/// The density at the left end of a block, relative to that at 0, for `κ = w²/2σ²`.
+/// Returns the density at the left end of a block, relative to the density at 0, for `κ = w²/2σ²`.
 pub(super) fn density(block: u64, kappa: Ratio) -> Fixed {
     let Ratio { numerator, denominator } = kappa;
     let product = u128::from(block * block) * numerator;
@@ -224,9 +224,9 @@ pub(super) fn density(block: u64, kappa: Ratio) -> Fixed {
     Fixed::exp_negative((product / denominator) as u32, part)
 }
 
-/// Probability of each block, to 192 bits. There are at most `2^bits`.
+/// Returns the probability of each block, to 192 bits. There must be at most `2^bits` blocks.
 pub(super) fn probabilities(blocks: u64, kappa: Ratio, bits: u32) -> Vec<Fixed> {
-    // A sum of at most 2^bits terms of at most 1, over 2^(bits + 2).
+    // Scale by 2^-(bits + 2), so that the sum of up to 2^bits terms stays below 1/2.
     let weights: Vec<Fixed> = (0..blocks).map(|j| density(j, kappa).shift_right(bits + 2)).collect();
     let total = weights.iter().fold(Fixed::ZERO, |sum, weight| sum.add(*weight));
     let share = |weight: Fixed| {
@@ -236,8 +236,10 @@ pub(super) fn probabilities(blocks: u64, kappa: Ratio, bits: u32) -> Vec<Fixed> 
     weights.into_iter().map(share).collect()
 }
 
-/// Share of each of `2^bits` slots, to 192 bits, that is its own block's (`None`: all), and the block that
-/// has the rest. All exact but for the probabilities' rounding, which the last slots take up.
+/// Builds an alias table with `2^bits` slots. Each entry holds the 192-bit fraction of the slot that belongs
+/// to its own block (`None` for all of it), and the alias block.
+///
+/// The table is exact except for the rounding of the probabilities, which the last slots absorb.
 pub(super) fn aliases(mut rest: Vec<Fixed>, bits: u32) -> Vec<(Option<[u64; 3]>, usize)> {
     let slots = 1 << bits;
     let full = Fixed::ratio(1, slots as u128);

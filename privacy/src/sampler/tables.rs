@@ -1,35 +1,37 @@
-//! A sampler as plain numbers, for a device that draws the same integers from the same key.
+//! Export of a sampler's tables, so that a GPU can generate the same noise from the same key.
 
 use super::{Kind, ReleaseKey, Sampler, table::Table};
 
-/// All that draws follow from besides the stream. How they do is told by `batch.rs` and `table.rs`.
+/// Everything except the key stream that determines a sampler's output. `batch.rs` and `table.rs` describe
+/// the algorithm.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tables {
-    /// Facts of each slot that one look gives.
+    /// The packed alias table entries.
     pub slots: Vec<u64>,
-    /// Cut of each slot to 192 bits, the highest first.
+    /// Each slot's cut to 192 bits, most significant word first.
     pub cuts: Vec<[u64; 3]>,
-    /// 1 for the discrete law, 0 for the rounded one.
+    /// 1 for the discrete Gaussian, 0 for the rounded Gaussian.
     pub discrete: u64,
-    /// How the integer follows from a block and an offset: bits, round and shift.
+    /// The parameters `bits`, `round` and `shift` that map a block and an offset to an integer.
     pub shape: [u64; 3],
-    /// Bits of the offset that are drawn with each attempt.
+    /// Number of offset bits generated for each attempt.
     pub known_bits: u64,
-    /// `w²/2σ²`.
+    /// The constant `w²/2σ²`, where w is the block width.
     pub kappa: f64,
-    /// `w²/2σ²` to 384 bits, the highest first.
+    /// `w²/2σ²` to 384 bits, most significant word first.
     pub exact_kappa: [u64; 6],
 }
 
 impl Sampler {
-    /// The tables.
+    /// Exports the sampler's tables.
     pub fn tables(&self) -> Tables {
         self.table.plain()
     }
 }
 
 impl ReleaseKey {
-    /// The secret as ChaCha20 takes it: whoever has it can take the noise away. For a device that draws.
+    /// Returns the key as ChaCha20 words, for generating noise on a GPU. They must stay secret, because they
+    /// suffice to remove the noise.
     pub fn expose(&self) -> [u32; 8] {
         let mut words = [0; 8];
         for (word, bytes) in words.iter_mut().zip(self.0.as_chunks().0) {

@@ -1,4 +1,4 @@
-//! The samplers against their exact laws, the slow path too.
+//! Tests of the samplers, including their slow paths, against the exact distributions.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::{
     *,
 };
 
-/// A stream of its own for each test.
+/// Returns an independent random stream for a test.
 fn key_stream(seed: [u8; 32], number: u64) -> impl Rng {
     Key::new(seed).release(number).stream(0, 0)
 }
@@ -26,8 +26,8 @@ fn probability(kind: Kind, variance: NonZeroU64, x: i64) -> f64 {
     }
 }
 
-/// χ² of draws against the exact law, as a standard normal score. Cells of one integer for small σ,
-/// of σ/64 for large; those that expect fewer than 20 draws are pooled.
+/// Returns the χ² statistic against the exact distribution as a z-score. Bins are one integer wide for small
+/// σ and σ/64 wide for large σ. Bins that expect fewer than 20 samples are pooled.
 pub(super) fn score(kind: Kind, variance: NonZeroU64, draws: &[i64]) -> f64 {
     let sd = (variance.get() as f64).sqrt();
     let width = ((sd / 64.0) as i64).max(1);
@@ -41,7 +41,7 @@ pub(super) fn score(kind: Kind, variance: NonZeroU64, draws: &[i64]) -> f64 {
     for cell in -reach..=reach {
         let inside = |x: i64| probability(kind, variance, x);
         let sum = if width > 4096 {
-            // The law is smooth: its mean over the cell, by five points.
+            // The distribution is smooth, so average five points across the bin.
             (0..5).map(|i| inside(cell * width + (2 * i + 1) * width / 10)).sum::<f64>() * width as f64 / 5.0
         } else {
             (cell * width..(cell + 1) * width).map(inside).sum()
@@ -80,7 +80,7 @@ fn draws_follow_the_exact_law() {
     }
 }
 
-/// Draws like those of [`Sampler::sample`], with every comparison by the slow path.
+/// Samples like [`Sampler::sample`], but makes every comparison on the slow path.
 fn slow_draws(sampler: &Sampler, count: usize, random: &mut impl Rng) -> Vec<i64> {
     let table = &sampler.table;
     let mut draws = Vec::new();
@@ -119,9 +119,9 @@ fn the_paths_agree_wherever_the_fast_one_decides() {
         for _ in 0..3000 {
             let block = random.next_u64() % 500;
             let offset = random.next_u64() % (1 << 20);
-            // Near the threshold, where a wrong margin would show.
+            // Test near the acceptance threshold, where a wrong safety margin would show.
             let t = offset as f64 / f64::from(1 << 20);
-            // Only the integer counts in a block of 64 integers.
+            // For the discrete Gaussian, only the integer position in the 64-integer block matters.
             let t = if kind == Kind::Discrete { (t * 64.0).floor() / 64.0 } else { t };
             let kappa = 1.0 / 2048.0;
             let near = (-kappa * t * (2.0 * block as f64 + t)).exp() * f64::from(1 << TRIAL_BITS);
@@ -129,7 +129,7 @@ fn the_paths_agree_wherever_the_fast_one_decides() {
             let offset = offset << (OFFSET_BITS - 20);
             let exact = table.accepts_exactly(block, offset, trial, &mut random);
             let fast = table.accepts(block, offset, trial, &mut random);
-            // Only a trial that the bits drawn so far leave open may differ.
+            // The paths may differ only if the bits generated so far leave the trial undecided.
             let open = (trial as f64 - near).abs() < 3.0;
             assert!(fast == exact || open, "{kind:?} {block} {offset} {trial} {near}");
             both[usize::from(exact)] += 1;
@@ -138,7 +138,7 @@ fn the_paths_agree_wherever_the_fast_one_decides() {
     }
 }
 
-/// A generator that always says the same.
+/// A generator that always returns the same value.
 struct Stuck(u64);
 impl rand_chacha::rand_core::TryRng for Stuck {
     type Error = std::convert::Infallible;
@@ -154,8 +154,8 @@ impl rand_chacha::rand_core::TryRng for Stuck {
     }
 }
 
-/// With all bits of a tie 0 it goes to a slot's own block, with all 1 to the other: between the two lie
-/// the exact probabilities.
+/// Breaking ties with all zeros selects a slot's own block, and all ones selects its alias. The exact
+/// probabilities lie between the two results.
 #[test]
 fn slots_have_the_blocks_exact_probabilities() {
     for (kind, squared) in [(Kind::Rounded, 3), (Kind::Discrete, 1000), (Kind::Rounded, (1 << 42) - 1)] {
@@ -204,8 +204,8 @@ fn every_machine_proposes_the_same() {
     }
 }
 
-/// Noise that is made again after a restart must be that of before: whoever changes the stream has to
-/// raise [`STREAM`], with which runs under way are refused.
+/// Noise regenerated after a restart must be identical. Any change to the stream must increment [`STREAM`],
+/// so that runs in progress are refused.
 #[test]
 fn the_stream_is_that_of_its_version() {
     let mut digest = 0_u64;

@@ -1,20 +1,25 @@
-//! Distributed differential privacy: each client adds a share of the noise to its own contribution, as
-//! integers of a ring in which contributions are added up, so that who adds them up needs to see nothing but
-//! the sum (Kairouz, Liu and Steinke 2021; Agarwal, Kairouz and Liu 2021).
+//! Distributed differential privacy (Kairouz, Liu and Steinke 2021; Agarwal, Kairouz and Liu 2021). Each
+//! client adds a share of the noise to its own contribution. Contributions are integers in a ring, so the
+//! aggregator needs to see only their sum.
 //!
-//! A client shortens its contribution to the clipping norm, rotates it ([`Rotation`]), multiplies it to the
-//! grid, rounds it at random until a bound of its norm holds in integers, adds its share and reduces all of it
-//! modulo `2^modulus_bits`. The sum is centred and rotated back. [`Shares::plan`] chooses the grid: as fine as
-//! the modulus allows, such that a sum leaves the ring with a probability of at most [`OVERFLOW`] a round,
-//! which would be wrong but not less private.
+//! A client clips its contribution, rotates it ([`Rotation`]) and scales it to the grid. It then rounds
+//! stochastically until an integer norm bound holds, adds its noise share, and reduces the result modulo
+//! `2^modulus_bits`. The aggregator centres the sum and rotates it back.
 //!
-//! Shares need everybody. Of a secret Poisson cohort of K clients, at least L of whom must answer, the event
-//! `K ≥ L` is more likely with a client than without it, by `P(Bin(N−1, q) = L−1) / P(Bin(N−1, q) ≥ L)`:
-//! below 1e-8 a round for an L six deviations below `qN`, which would go into δ. But given `K = k` the noise
-//! has k shares, and what is left is a draw without replacement whose size the coordinator knows, for which
-//! we know no theorem under `zero_out` (that of Wang, Balle and Kasiviswanathan is for `replace_one`). It
-//! would hold if everybody sent noise and only the drawn ones a contribution. `add_remove` is refused since
-//! whoever is not there adds no noise.
+//! [`Shares::plan`] chooses the finest grid on which the sum overflows the ring with probability at most
+//! [`OVERFLOW`] per round. An overflow would corrupt the result, but would not weaken privacy.
+//!
+//! Noise shares do not support secret sampling. Consider a Poisson cohort of K clients, of which at least L
+//! must reply. The event `K ≥ L` is more likely with a given client than without it, by `P(Bin(N−1, q) = L−1)
+//! / P(Bin(N−1, q) ≥ L)`. That is below 1e-8 per round if L is six standard deviations below `qN`, and could
+//! be added to δ.
+//!
+//! However, given `K = k`, the noise has k shares and the cohort is a sample without replacement whose size
+//! the coordinator knows. We know no amplification theorem for that under `zero_out` (that of Wang, Balle and
+//! Kasiviswanathan is for `replace_one`). Amplification would hold if every client sent noise and only the
+//! sampled ones sent a contribution.
+//!
+//! `add_remove` adjacency is rejected, because an absent client adds no noise.
 
 use std::num::NonZeroU64;
 
@@ -29,23 +34,25 @@ use crate::{
     sampler::{Kind, ReleaseKey, SHARD, Sampler, Skellam, skellam},
 };
 
-/// Probability with which a sum leaves the ring in a round, at most.
+/// Maximum probability that a round's sum overflows the ring.
 pub const OVERFLOW: f64 = 1e-9;
-/// Most quanta in the norm of a contribution: `f32` still holds them all.
+/// Base-2 logarithm of the clipping norm in quanta on the finest grid, where `f32` is still exact.
 const FINEST: i32 = 22;
-/// Least variance of a share: below σ = 2 a sum of discrete Gaussians is not close to one.
+/// Minimum variance of a share. Below σ = 2, a sum of discrete Gaussians is not close to a discrete Gaussian.
 const LEAST_VARIANCE: f64 = 4.0;
-/// Attempts to round within the bound, each of which fails with a probability below [`BETA`].
+/// Number of stochastic rounding attempts before the vector is shrunk. Each fails with probability below
+/// [`BETA`].
 const ATTEMPTS: u32 = 64;
 /// e^{−1/2}, as in section 4 of Kairouz, Liu and Steinke.
 const BETA: f64 = 0.606_530_659_712_633_4;
 
-/// log2 of the modulus: from 8 to 24, since the integers travel as `f32`.
+/// Base-2 logarithm of the modulus, from 8 to 24. The upper limit exists because the integers are sent as
+/// `f32`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct ModulusBits(u32);
 
-/// Refusal of a modulus that no ring has.
+/// The error returned when `modulus_bits` is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("`modulus_bits` is {0}, expected a number from 8 to 24")]
 pub struct ModulusError(pub u32);
@@ -70,7 +77,7 @@ impl Default for ModulusBits {
     }
 }
 
-/// The law of the shares.
+/// The distribution of the noise shares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Law {
     /// Discrete Gaussian.
@@ -79,28 +86,28 @@ pub enum Law {
     Skellam,
 }
 
-/// Requirements on a round of shares.
+/// The requirements from which a plan for noise shares is computed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Wanted {
-    /// Law of the noise.
+    /// Distribution of the noise.
     pub law: Law,
-    /// Largest norm of a contribution.
+    /// Maximum L2 norm of a contribution.
     pub clip_norm: ClipNorm,
-    /// Elements of a contribution.
+    /// Number of elements in a contribution.
     pub parameters: NonZeroU64,
-    /// Shares that must arrive, and pay for the noise.
+    /// Minimum number of shares in a sum. This many must provide the full noise.
     pub least: NonZeroU64,
-    /// Most contributions in a sum.
+    /// Maximum number of contributions in a sum.
     pub most: NonZeroU64,
-    /// log2 of the modulus.
+    /// Base-2 logarithm of the modulus.
     pub modulus_bits: ModulusBits,
 }
 
-/// The grid, ring and noise of a run of shares.
+/// The grid, modulus and noise variance of a run with noise shares.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Shares {
     wanted: Wanted,
-    /// log2 of the quantum.
+    /// Base-2 logarithm of the quantum.
     exponent: i32,
     /// Largest squared norm of a rounded contribution, in squared quanta.
     square: u64,
@@ -114,8 +121,8 @@ fn exp2(exponent: i32) -> f64 {
 }
 
 impl Shares {
-    /// The finest grid that the modulus allows, with noise of at least this multiplier when the least number
-    /// of shares arrives.
+    /// Chooses the finest grid that the modulus allows. The minimum number of shares gives at least the
+    /// multiplier `noise`.
     pub fn plan(wanted: Wanted, noise: NoiseMultiplier) -> Self {
         let grids = (0..=FINEST).rev().map(|bits| Self::on_grid(wanted, noise, bits));
         let coarsest = Self::on_grid(wanted, noise, 0);
@@ -128,7 +135,7 @@ impl Shares {
         let dimensions = padded(wanted.parameters.get() as usize) as u64;
         let square = rounded_norm(norm, dimensions, BETA).powi(2).floor().max(1.0);
         let least = wanted.least.get() as f64;
-        // Enlarged by more than the rounding of the products.
+        // Inflate by more than the rounding error of the products.
         let variance = (noise.get().powi(2) * square / least * (1.0 + 1e-14)).ceil().max(LEAST_VARIANCE);
         let most = wanted.most.get() as f64;
         let aligned = (norm * most).powi(2) / dimensions as f64;
@@ -140,10 +147,10 @@ impl Shares {
         Self { wanted, exponent, square: square as u64, variance, fits }
     }
 
-    /// The plan itself, if the ring holds the sum.
+    /// Returns the plan if its sum fits in the ring.
     ///
     /// # Errors
-    /// If the modulus is too small for the clients, their noise and the length of the vectors.
+    /// Fails if the modulus is too small for the number of clients, their noise and the vector length.
     pub fn checked(self) -> Result<Self, ParameterError> {
         let bits = f64::from(u32::from(self.wanted.modulus_bits));
         require(
@@ -155,40 +162,40 @@ impl Shares {
         Ok(self)
     }
 
-    /// Elements of what a client sends: a power of two.
+    /// Returns the number of elements that a client sends, a power of two.
     pub fn length(&self) -> usize {
         padded(self.wanted.parameters.get() as usize)
     }
 
-    /// The value of one quantum: a power of two.
+    /// Returns the grid step, a power of two.
     pub fn quantum(&self) -> f64 {
         exp2(self.exponent)
     }
 
-    /// Variance of one share, in squared quanta.
+    /// Returns the variance of one share, in squared quanta.
     pub fn variance(&self) -> NonZeroU64 {
         self.variance
     }
 
-    /// Largest L2 norm of a rounded contribution, in quanta: the sensitivity of the sum.
+    /// Returns the maximum L2 norm of a rounded contribution in quanta, which is the sensitivity of the sum.
     pub fn norm(&self) -> f64 {
         (self.square as f64).sqrt() * (1.0 + 1e-15)
     }
 
-    /// Contributions below which a sum must not be released.
+    /// Returns the minimum number of contributions needed to release a sum.
     pub fn least(&self) -> NonZeroU64 {
         self.wanted.least
     }
 
-    /// Most contributions in a sum.
+    /// Returns the maximum number of contributions in a sum.
     pub fn most(&self) -> NonZeroU64 {
         self.wanted.most
     }
 
-    /// The mechanism of a round, from which its cost follows.
+    /// Returns the mechanism to record in the ledger for each round.
     ///
     /// # Errors
-    /// If a number is out of the bounds of an event.
+    /// Fails if a parameter is outside the range that an event allows.
     pub fn mechanism(&self) -> Result<Mechanism, ParameterError> {
         let dimensions = NonZeroU64::new(self.length() as u64).unwrap_or(NonZeroU64::MIN);
         let l1 = Positive::new(integer_l1(self.norm(), dimensions.get()))?;
@@ -209,10 +216,12 @@ impl Shares {
         })
     }
 
-    /// A sampler of one share; keep it, its table takes longer to make than many a share.
+    /// Builds the sampler for one share. Reuse it, because building its table costs more than sampling many
+    /// shares.
     ///
     /// # Errors
-    /// If the variance is out of its bounds, which a plan that [fits](Self::checked) excludes.
+    /// Fails if the variance is outside the sampler's range, which cannot happen for a
+    /// [checked](Self::checked) plan.
     pub fn noise(&self) -> Result<Noise, ParameterError> {
         let error = ParameterError {
             parameter: "noise_multiplier",
@@ -227,11 +236,11 @@ impl Shares {
         })
     }
 
-    /// A client's message for its contribution: integers of the ring, as `f32`. `key` must be fresh and the
-    /// client's own secret.
+    /// Encodes a contribution and its noise share as ring elements, stored as `f32`. `key` must be fresh and
+    /// known only to the client.
     ///
     /// # Errors
-    /// If an element is not finite.
+    /// Fails if an element is not finite.
     pub fn message(
         &self,
         contribution: &[f32],
@@ -243,12 +252,14 @@ impl Shares {
         Ok(integers.into_iter().map(|x| self.centred(x) as f32).collect())
     }
 
-    /// An upload before it is reduced to the ring, for masks that are added to it: whoever sees no more than the sum of
-    /// such integers may reduce that. If each client reduced its own, the sum would also tell how many of them wrapped
-    /// around, which no theorem covers.
+    /// Encodes a contribution and its noise share as integers without reducing them to the ring, for secure
+    /// aggregation.
+    ///
+    /// The aggregator reduces the sum. If each client reduced its own integers, the sum would also reveal how
+    /// many of them wrapped around, which no theorem covers.
     ///
     /// # Errors
-    /// If an element is not finite.
+    /// Fails if an element is not finite.
     pub fn integers(
         &self,
         contribution: &[f32],
@@ -263,13 +274,13 @@ impl Shares {
         Ok(quanta)
     }
 
-    /// Reduces the sum of so many clients' [integers](Self::integers) to the ring, unless it is longer than noise makes it.
+    /// Validates the sum of the [integers](Self::integers) of `clients` clients and reduces it to the ring.
     ///
     /// # Errors
-    /// If it is; then nothing was changed.
+    /// Fails, changing nothing, if the norm is larger than the contributions and their noise can explain.
     ///
     /// # Panics
-    /// If it has another length than a client's integers.
+    /// Panics if the length differs from that of a client's integers.
     pub fn reduce(&self, sum: &mut [i64], clients: usize) -> Result<(), Impossible> {
         assert_eq!(sum.len(), self.length(), "shares: lengths differ");
         let norm = sum.iter().map(|x| (*x as f64).powi(2)).sum::<f64>().sqrt();
@@ -283,7 +294,8 @@ impl Shares {
         Ok(())
     }
 
-    /// Clipped, rotated and rounded: within the norm in integers, whatever floats did before.
+    /// Clips, rotates and stochastically rounds a contribution. The norm bound is checked in integers, so
+    /// floating-point error cannot violate it.
     fn rounded(
         &self,
         contribution: &[f32],
@@ -301,7 +313,7 @@ impl Shares {
         let mut quanta = vec![0; x.len()];
         for attempt in 0.. {
             if attempt >= ATTEMPTS {
-                // Only a float's error can bring us here: shorten what it made too long.
+                // Only floating-point error can cause this many failures, so shrink the vector slightly.
                 for x in &mut x {
                     *x *= 0.99;
                 }
@@ -314,21 +326,23 @@ impl Shares {
         Ok(quanta)
     }
 
-    /// The number of the ring that is nearest to 0.
+    /// Returns the representative of `x` in the ring that is closest to 0.
     pub fn centred(&self, x: i64) -> i64 {
         let shift = 64 - u32::from(self.wanted.modulus_bits);
         x << shift >> shift
     }
 
-    /// Adds what a client sent to a sum in the ring, once it was found to be possible: integers of the ring,
-    /// no longer than a contribution and its noise are but with a probability below 2⁻¹⁴⁰ (a norm of
-    /// `√d + 14` deviations beyond the contribution's; both laws are subgaussian or nearly so).
+    /// Validates a client's message and adds it to a sum in the ring.
+    ///
+    /// The elements must be ring integers, and the norm may exceed the contribution's bound by at most `√d +
+    /// 28` standard deviations. Both distributions are subgaussian or nearly so, so an honest message fails
+    /// with probability below 2⁻¹⁴⁰.
     ///
     /// # Errors
-    /// If it is not; then nothing was added.
+    /// Fails, adding nothing, if the message is invalid.
     ///
     /// # Panics
-    /// If the lengths differ.
+    /// Panics if the lengths differ.
     pub fn add(&self, sum: &mut [i64], sent: &[f32]) -> Result<(), Impossible> {
         assert_eq!(sum.len(), sent.len(), "shares: lengths differ");
         let half = exp2(u32::from(self.wanted.modulus_bits) as i32 - 1) as f32;
@@ -350,12 +364,13 @@ impl Shares {
 
     fn longest(&self) -> f64 {
         let deviation = (self.variance.get() as f64).sqrt();
-        // Skellam's tails are a little heavier than a Gaussian's where the variance is small.
+        // Double the 14 deviations of a Gaussian, because Skellam tails are slightly heavier at small
+        // variances.
         self.norm() + deviation * 2.0_f64.mul_add(14.0, (self.length() as f64).sqrt())
     }
 
-    /// The sum of contributions with their noise, from a sum in the ring: its first elements, all that were
-    /// not filled up. In the contributions' own units.
+    /// Converts a sum in the ring back to the noisy sum of the contributions, in their original units and
+    /// without padding.
     pub fn decode(&self, sum: &[i64], rotation: Rotation) -> Vec<f32> {
         let quantum = self.quantum() as f32;
         let mut x: Vec<f32> = sum.iter().map(|x| self.centred(*x) as f32 * quantum).collect();
@@ -365,11 +380,11 @@ impl Shares {
     }
 }
 
-/// Streams of a client's key.
+/// Numbers of the random streams derived from a client's key.
 const NOISE: u32 = 0;
 const ROUNDING: u32 = 1;
 
-/// Noise of one share.
+/// A sampler for one client's noise share.
 #[derive(Debug, Clone)]
 pub enum Noise {
     /// Discrete Gaussian.
@@ -387,30 +402,30 @@ impl Noise {
     }
 }
 
-/// Why what a client sent cannot be a contribution with its noise.
+/// Why a client's message cannot be a valid contribution plus noise.
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum Impossible {
-    /// An element is no number of the ring.
+    /// An element is not an integer in the ring.
     #[error("element {index} is {value}, expected a whole number of at most {bits} bits with its sign")]
     NotInRing {
-        /// Position of the element.
+        /// Index of the element.
         index: usize,
         /// Value of the element.
         value: f32,
-        /// log2 of the modulus.
+        /// Base-2 logarithm of the modulus.
         bits: u32,
     },
-    /// The share is longer than noise makes it.
+    /// The norm is larger than a contribution and its noise can explain.
     #[error("the norm is {norm:.4e} quanta, at most {most:.4e} is possible with this noise")]
     TooLong {
         /// Norm of the vector, in quanta.
         norm: f64,
-        /// Largest norm.
+        /// Maximum plausible norm, in quanta.
         most: f64,
     },
 }
 
-/// Each number to one of its neighbours, on average to itself.
+/// Rounds each element stochastically to an adjacent integer, without bias.
 fn round(x: &[f32], quanta: &mut [i64], random: &mut impl Rng) {
     for (quanta, x) in quanta.iter_mut().zip(x) {
         let below = x.floor();

@@ -1,4 +1,5 @@
-//! Shares end to end: sums come back, bounds hold in integers, and the audit tells sound from broken.
+//! End-to-end tests of noise shares: sums decode correctly, integer bounds hold, and the audit detects broken
+//! mechanisms.
 
 use proptest::prelude::*;
 
@@ -55,9 +56,10 @@ fn a_sum_comes_back_with_noise_of_the_promised_size() {
                 back.iter().zip(&exact).map(|(a, b)| (f64::from(*a) - b).powi(2)).sum::<f64>() / 300.0;
             let quantum = shares.quantum();
             let due = 10.0 * (shares.variance().get() as f64 + 0.1) * quantum * quantum;
-            // 300 squares: 8 % of deviation; rounding adds at most a quarter of a quantum's square each.
+            // A mean of 300 squares has a standard deviation of 8%. Rounding adds at most a quarter of a
+            // squared quantum to each.
             assert!(error > 0.6 * due && error < 1.5 * due, "{law:?} {bits}: {error} {due}");
-            // Eight shares alone are worth what was asked for, of the norm as it was rounded.
+            // Eight shares alone must provide the requested multiplier, relative to the rounded norm.
             let least = 8.0 * shares.variance().get() as f64;
             assert!(least.sqrt() >= 2.0 * shares.norm() * (1.0 - 1e-12));
         }
@@ -67,7 +69,7 @@ fn a_sum_comes_back_with_noise_of_the_promised_size() {
 #[test]
 fn a_sum_that_nobody_has_reduced_before_has_the_same_bits() {
     for law in [Law::DiscreteGaussian, Law::Skellam] {
-        // With as much noise as the ring holds, single integers wrap around.
+        // With as much noise as the ring can hold, individual integers wrap around.
         let shares = Shares::plan(wanted(law, 300, 1, 10, 16), z(4.0)).checked().unwrap();
         let (noise, rotation) = (shares.noise().unwrap(), Rotation::new(7));
         let (mut seen, mut hidden) = (vec![0; shares.length()], vec![0; shares.length()]);
@@ -91,7 +93,7 @@ fn more_bits_are_a_finer_grid_and_too_few_are_refused() {
     let on = |bits| Shares::plan(wanted(Law::DiscreteGaussian, 8000, 900, 1000, bits), z(10.0));
     let (coarse, fine) = (on(16).checked().unwrap(), on(24).checked().unwrap());
     assert!(fine.quantum() <= coarse.quantum() / 200.0);
-    // The rounding's share of the norm.
+    // The factor by which rounding inflates the norm.
     let inflation = |shares: &Shares| shares.norm() * shares.quantum() / 0.7;
     assert!(inflation(&fine) < 1.001 && inflation(&coarse) > inflation(&fine), "{coarse:?}");
     let error = on(8).checked().unwrap_err().to_string();
@@ -148,8 +150,8 @@ proptest! {
     }
 }
 
-/// Scores of runs of the real mechanism with or without a canary whose contribution has five times the
-/// norm: `noise` scales the variance of the shares, `clips` says whether anybody shortens.
+/// Returns scores from runs of the real mechanism, with or without a canary whose contribution is five times
+/// the clipping norm. `noise` scales the variance of the shares, and `clips` enables clipping.
 fn scores(canary: bool, law: Law, noise: f64, clips: bool) -> Vec<f64> {
     let wanted = wanted(law, 4, 3, 3, 18);
     let sound = Shares::plan(wanted, z(1.0)).checked().unwrap();

@@ -1,7 +1,7 @@
-//! The `[privacy]` section of a run file: what a run promises and by which mechanism, as one type that
-//! cannot hold a promise that makes no sense.
+//! The `[privacy]` section of a run file: the privacy guarantee and its mechanism. Inconsistent settings are
+//! rejected during parsing.
 //!
-//! [`PrivacySpec::plan`] turns it into numbers for a given run: noise, grid, the events to record.
+//! [`PrivacySpec::plan`] computes the noise, the grid and the ledger events for a specific run.
 
 mod plan;
 
@@ -18,33 +18,34 @@ use crate::{
     strategy::Factor,
 };
 
-/// How a run is private.
+/// The differential privacy mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MechanismKind {
     /// The coordinator adds rounded Gaussian noise to the sum of clipped updates (DP-FedAvg).
     CentralGaussian,
-    /// The coordinator adds discrete Gaussian noise.
+    /// The coordinator adds discrete Gaussian noise to the sum of clipped updates.
     CentralDiscreteGaussian,
-    /// Each client adds Gaussian noise to its own update before anything leaves it.
+    /// Local DP: each client adds Gaussian noise to its update before uploading it.
     LocalGaussian,
     /// Workers clip the gradient of each record and add noise to each step (DP-SGD).
     DpSgd,
-    /// The coordinator adds noise that is correlated over the rounds (DP-FTRL): no sampling is assumed.
+    /// The coordinator adds noise that is correlated across rounds (DP-FTRL). The guarantee does not rely on
+    /// sampling.
     DpFtrl,
-    /// Clients add shares of Skellam noise, which adds up.
+    /// Distributed DP: each client adds a share of Skellam noise.
     Skellam,
-    /// Clients add shares of discrete Gaussian noise.
+    /// Distributed DP: each client adds a share of discrete Gaussian noise.
     DistributedDiscreteGaussian,
 }
 
 impl MechanismKind {
-    /// Whether whoever holds the data adds the noise, before anything leaves.
+    /// Returns whether each worker adds the full noise itself before uploading.
     pub fn is_local(self) -> bool {
         matches!(self, Self::LocalGaussian | Self::DpSgd)
     }
 
-    /// The law of the clients' shares, if they add the noise together.
+    /// Returns the distribution of the noise shares, if this is a distributed mechanism.
     pub fn law(self) -> Option<Law> {
         match self {
             Self::Skellam => Some(Law::Skellam),
@@ -54,22 +55,23 @@ impl MechanismKind {
     }
 }
 
-/// Amount of noise.
+/// How the amount of noise is specified.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Noise {
-    /// A fixed multiplier; the ε that it costs is reported.
+    /// A fixed noise multiplier. The resulting ε is reported.
     Multiplier(NoiseMultiplier),
-    /// The least noise that keeps to this ε at the run's δ.
+    /// A target ε. The noise is the smallest that achieves it at the run's δ.
     Epsilon(f64),
 }
 
-/// Rounds that one unit takes part in, when that is fixed beforehand and not drawn.
+/// A limit on how often one client takes part, for runs that do not rely on secret sampling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cap {
-    /// Largest number of rounds.
+    /// Maximum number of rounds in which one client takes part.
     pub most: std::num::NonZeroU64,
-    /// Smallest distance of two of them.
+    /// Minimum distance, in rounds, between two participations of one client. Default: 1, which allows
+    /// consecutive rounds.
     #[serde(default = "one")]
     pub separation: std::num::NonZeroU64,
 }
@@ -78,46 +80,48 @@ fn one() -> std::num::NonZeroU64 {
     std::num::NonZeroU64::MIN
 }
 
-/// Correlation of the noise of DP-FTRL over rounds.
+/// How DP-FTRL correlates its noise across rounds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum StrategyKind {
-    /// Binary trees, with a restart whenever a unit may come again; one participation a tree.
+    /// Binary tree aggregation. Each client may take part only once per tree, so this requires
+    /// `participation.most = 1`.
     Tree,
-    /// A Toeplitz factor.
+    /// Matrix factorisation with a lower-triangular Toeplitz matrix.
     Toeplitz {
-        /// Coefficients of the factor.
+        /// Coefficients of the Toeplitz matrix.
         factor: Factor,
     },
 }
 
-/// A clipping norm that follows a quantile.
+/// Adaptive clipping, in which the clipping norm tracks a quantile of the update norms.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AdaptiveSpec {
-    /// The share of contributions that shall not be clipped.
+    /// Target fraction of updates that are not clipped: above 0 and at most 1.
     pub quantile: Probability,
-    /// Step of the logarithm of the norm.
+    /// Learning rate for the logarithm of the clipping norm, above 0.
     pub learning_rate: Positive,
-    /// Standard deviation of the noise on the count of clients within the norm.
+    /// Standard deviation of the noise on the count of unclipped updates. It must exceed half the noise
+    /// multiplier.
     pub count_noise: Positive,
 }
 
 impl AdaptiveSpec {
-    /// The rule that moves the norm.
+    /// Returns the rule that adjusts the clipping norm.
     pub fn rule(self) -> QuantileClip {
         QuantileClip { quantile: self.quantile, learning_rate: self.learning_rate }
     }
 }
 
-/// Vectors whose norm the clipping norm bounds.
+/// Whether the clipping norm applies to a whole contribution or to each tensor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Clipping {
-    /// The whole contribution.
+    /// Clips the whole contribution as one vector.
     #[default]
     Flat,
-    /// Each of the contribution's `L` tensors, at `clip_norm / √L` each, so that the whole keeps to
+    /// Clips each of the `L` tensors to `clip_norm / √L`, so that the whole contribution stays within
     /// `clip_norm` (McMahan, Ramage, Talwar and Zhang 2018).
     PerLayer,
 }
@@ -129,18 +133,18 @@ impl Clipping {
     }
 }
 
-/// How the budget is watched during the run.
+/// How the privacy budget is enforced during the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stop {
-    /// The noise of all rounds is fixed before the first.
+    /// Accounts for a schedule in which the noise of all rounds is fixed before the run.
     #[default]
     Schedule,
-    /// A bound on a sum that stays valid when later rounds are chosen after seeing earlier ones.
+    /// Uses a Rényi privacy filter, which stays valid if later rounds are chosen based on earlier results.
     Filter,
 }
 
-/// The section, checked.
+/// The validated `[privacy]` section of a run file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "RawSpec", into = "RawSpec")]
 pub struct PrivacySpec {
@@ -163,55 +167,79 @@ pub struct PrivacySpec {
     pub(crate) hidden_state: bool,
 }
 
-/// The section as it is written.
+/// Differential privacy: the guarantee and the mechanism that provides it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawSpec {
+    /// The unit of privacy: `record` for `dp_sgd`, and `client` for all other mechanisms.
     unit: Unit,
+    /// The definition of neighbouring datasets.
     adjacency: Adjacency,
+    /// The mechanism that adds the noise.
     mechanism: MechanismKind,
+    /// Maximum L2 norm of an update or, with `dp_sgd`, of one example's gradient: from 1e-20 to 1e20.
     clip_norm: ClipNorm,
+    /// Whether the norm applies to a whole contribution or to each tensor. Default: `flat`.
     #[serde(default, skip_serializing_if = "Clipping::is_flat")]
     clipping: Clipping,
+    /// Standard deviation of the noise divided by `clip_norm`, from 1e-3 to 1e9. Set either this or
+    /// `epsilon`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     noise_multiplier: Option<NoiseMultiplier>,
+    /// Target ε for the whole run, above 0. The noise is calibrated to meet it. Set either this or
+    /// `noise_multiplier`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     epsilon: Option<f64>,
+    /// The δ of the (ε, δ) guarantee: above 0 and below 1.
     delta: f64,
+    /// The privacy accountant. By default, the one that gives the smallest ε.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     accountant: Option<Accountant>,
+    /// How the budget is enforced during the run. Default: `schedule`.
     #[serde(default)]
     stop: Stop,
+    /// Declares that only the last model is observed. Budget enforcement never relies on this. Only with
+    /// `local_gaussian`. Default: `false`.
     #[serde(default)]
     hidden_state: bool,
+    /// Minimum number of honest noise shares needed to release a round. Required for `skellam` and
+    /// `distributed_discrete_gaussian`, and not allowed otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     least_shares: Option<std::num::NonZeroU64>,
+    /// Bit width of the integers in which noise shares are summed, from 8 to 24. Default: 20.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     modulus_bits: Option<ModulusBits>,
+    /// How clients are sampled for a round or, with `dp_sgd`, how records are sampled for a step. Required
+    /// unless `participation` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sampling: Option<Sampling>,
+    /// Limit on how often one client takes part. Required for `dp_ftrl`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     participation: Option<Cap>,
+    /// How noise is correlated across rounds. Required for `dp_ftrl`, and not allowed otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     strategy: Option<StrategyKind>,
+    /// Adapts the clipping norm to a quantile of the update norms. Only with `central_gaussian` and flat
+    /// clipping.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     adaptive_clipping: Option<AdaptiveSpec>,
+    /// Releases a noisy participant count and training loss for each round. Only with `central_gaussian`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     metrics: Option<MetricsSpec>,
 }
 
-/// Fault in a section.
+/// An error in the `[privacy]` section.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum SpecError {
-    /// A number is out of bounds.
+    /// A value is out of range.
     #[error(transparent)]
     Parameter(#[from] crate::ParameterError),
-    /// Keys do not fit together.
+    /// A key is missing or conflicts with another key.
     #[error("`{key}`: {expected}")]
     Key {
         /// The key that is wrong or missing.
         key: &'static str,
-        /// Keys or values that were expected.
+        /// Description of the expected keys or values.
         expected: &'static str,
     },
 }
@@ -239,7 +267,7 @@ impl TryFrom<RawSpec> for PrivacySpec {
             (None, None) => {
                 return wrong(
                     "sampling",
-                    "say who takes part: `sampling = { kind = \"everyone\" }`, `{ kind = \"poisson\", rate = … }`, or a `participation` cap",
+                    "specify who takes part: `sampling = { kind = \"everyone\" }`, `{ kind = \"poisson\", rate = … }`, or a `participation` cap",
                 );
             }
         };
@@ -299,72 +327,73 @@ impl From<PrivacySpec> for RawSpec {
 }
 
 impl PrivacySpec {
-    /// Unit of privacy.
+    /// Returns the unit of privacy.
     pub fn unit(&self) -> Unit {
         self.unit
     }
 
-    /// Change to the data that must not be noticed.
+    /// Returns the definition of neighbouring datasets.
     pub fn adjacency(&self) -> Adjacency {
         self.adjacency
     }
 
-    /// Mechanism that adds the noise.
+    /// Returns the mechanism that adds the noise.
     pub fn mechanism(&self) -> MechanismKind {
         self.mechanism
     }
 
-    /// The largest norm of a contribution; where the norm adapts, that of the first round.
+    /// Returns the clipping norm. With adaptive clipping, this is the norm of the first round.
     pub fn clip_norm(&self) -> ClipNorm {
         self.clip_norm
     }
 
-    /// Vectors whose norm the clipping norm bounds.
+    /// Returns whether clipping is flat or per layer.
     pub fn clipping(&self) -> Clipping {
         self.clipping
     }
 
-    /// Amount of noise, or the ε that it has to keep to.
+    /// Returns the noise multiplier or the target ε.
     pub fn noise(&self) -> Noise {
         self.noise
     }
 
-    /// δ.
+    /// Returns δ.
     pub fn delta(&self) -> f64 {
         self.delta
     }
 
-    /// Participants of a round, or of a step of DP-SGD.
+    /// Returns how clients are sampled for a round or, with DP-SGD, how records are sampled for a step.
     pub fn sampling(&self) -> Sampling {
         self.sampling
     }
 
-    /// The cap on rounds of one unit.
+    /// Returns the limit on how often one client takes part.
     pub fn participation(&self) -> Option<Cap> {
         self.participation
     }
 
-    /// Rule by which the clipping norm adapts.
+    /// Returns the adaptive clipping settings.
     pub fn adaptive(&self) -> Option<AdaptiveSpec> {
         self.adaptive
     }
 
-    /// Metrics that are released beside a round's model.
+    /// Returns the settings of the private metrics released with each round.
     pub fn metrics(&self) -> Option<MetricsSpec> {
         self.metrics
     }
 
-    /// Whether nobody sees a model before the last. It never gates a run.
+    /// Returns whether the run assumes that only the last model is observed. Budget enforcement never relies
+    /// on this.
     pub fn hidden_state(&self) -> bool {
         self.hidden_state
     }
 
-    /// The number of noise shares without which a round must not be released.
+    /// Returns the minimum number of noise shares needed to release a round.
     pub fn least_shares(&self) -> Option<std::num::NonZeroU64> {
         self.least_shares
     }
 
-    /// log2 of the modulus of the clients' shares.
+    /// Returns the base-2 logarithm of the modulus for noise shares.
     pub fn modulus_bits(&self) -> ModulusBits {
         self.modulus_bits.unwrap_or_default()
     }
@@ -379,9 +408,13 @@ impl PrivacySpec {
     fn check_unit(&self) -> Result<(), SpecError> {
         use MechanismKind as Kind;
         let everyone = self.sampling == Sampling::Everyone;
-        // DP-SGD samples records within the rounds that the cap counts.
+        // DP-SGD may combine both: the cap limits a client's rounds, and sampling selects records within
+        // them.
         if !everyone && self.participation.is_some() && self.mechanism != Kind::DpSgd {
-            return wrong("participation", "a cap is for cohorts that are not drawn: leave `sampling` out");
+            return wrong(
+                "participation",
+                "a cap cannot be combined with sampled cohorts: leave `sampling` out",
+            );
         }
         if self.participation.is_some() && self.adjacency == Adjacency::AddRemove {
             return wrong(
@@ -404,13 +437,13 @@ impl PrivacySpec {
             Kind::LocalGaussian if self.adjacency != Adjacency::ReplaceOne => {
                 return wrong(
                     "adjacency",
-                    "a client always answers, so that its data can only be replaced: `replace_one`",
+                    "a client always uploads, so its data can only be replaced: `replace_one`",
                 );
             }
             Kind::LocalGaussian if !everyone => {
                 return wrong(
                     "sampling",
-                    "who sees single updates sees who took part: `everyone` or a `participation` cap",
+                    "individual uploads reveal who took part, so use `everyone` or a `participation` cap",
                 );
             }
             _ => {}
@@ -462,12 +495,12 @@ impl PrivacySpec {
             return wrong("participation", "a cap is covered for Gaussian noise only");
         }
         if self.adjacency == Adjacency::AddRemove {
-            return wrong("adjacency", "who is not there adds no noise either: `zero_out` or `replace_one`");
+            return wrong("adjacency", "an absent client adds no noise, so use `zero_out` or `replace_one`");
         }
         if self.sampling != Sampling::Everyone {
             return wrong(
                 "sampling",
-                "a round with too few shares is not released, which would tell of a secret draw: `{ kind = \"everyone\" }`",
+                "a round with too few shares is not released, which would leak the secret sample; use `{ kind = \"everyone\" }`",
             );
         }
         Ok(())
@@ -485,10 +518,13 @@ impl PrivacySpec {
             return wrong("adaptive_clipping", "the norm can follow a quantile with `central_gaussian` only");
         }
         if self.metrics.is_some() && self.mechanism != Kind::CentralGaussian {
-            return wrong("metrics", "they can be paid for with `central_gaussian` only");
+            return wrong("metrics", "private metrics are supported with `central_gaussian` only");
         }
         if self.adaptive.is_some() && !self.clipping.is_flat() {
-            return wrong("adaptive_clipping", "the quantile is one of whole norms: `clipping = \"flat\"`");
+            return wrong(
+                "adaptive_clipping",
+                "the quantile is taken over whole-update norms; use `clipping = \"flat\"`",
+            );
         }
         if self.stop == Stop::Filter && self.accountant.is_some_and(|a| a != Accountant::Rdp) {
             return wrong("accountant", "a filter sums Rényi divergences: `rdp`, or leave it out");

@@ -1,4 +1,5 @@
-//! The plan of a private run: from a section and the facts of a run to noise, grid, events and gate.
+//! Computes a private run's noise, grid, ledger events and budget gate from its `[privacy]` section and its
+//! dimensions.
 
 use std::num::NonZeroU64;
 
@@ -16,64 +17,66 @@ use crate::{
     strategy::{Factor, MOST_ROUNDS, Participation, Strategy},
 };
 
-/// Facts of a run that a plan depends on, beside the section.
+/// The dimensions of a run that its privacy plan depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunFacts {
-    /// Rounds of the run.
+    /// Number of rounds.
     pub rounds: NonZeroU64,
-    /// Elements in all vectors of one contribution together.
+    /// Total number of elements in one contribution, over all its vectors.
     pub parameters: NonZeroU64,
-    /// Expected number of clients in a round: the fixed denominator.
+    /// Expected number of clients in a round, which is the fixed denominator of the mean.
     pub clients: NonZeroU64,
-    /// Steps of one client in a round, for DP-SGD.
+    /// Number of local steps per round, for DP-SGD.
     pub local_steps: NonZeroU64,
 }
 
-/// A run's privacy in numbers.
+/// The calibrated noise, grid and ledger events of a private run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NoisePlan {
-    /// Noise over the norm of a contribution, of all that a round releases together.
+    /// The combined noise multiplier of everything that a round releases.
     pub noise_multiplier: NoiseMultiplier,
-    /// Noise of the update alone: more, if an adaptive norm or metrics are paid for from the same budget.
+    /// The noise multiplier of the model update. It exceeds `noise_multiplier` if adaptive clipping or
+    /// metrics share the budget.
     pub update_noise: NoiseMultiplier,
-    /// The grid of contributions at the first norm.
+    /// The quantisation grid for the initial clipping norm.
     pub grid: Grid,
-    /// Event that is paid for before the first round.
+    /// The event charged once, before the first round.
     pub before: Option<Event>,
-    /// Event that each round costs.
+    /// The event charged for each round.
     pub each_round: Option<Event>,
-    /// Where workers add the noise: what a round costs the one who takes part in it, in a ledger of its own.
+    /// If workers add the noise: the event that a worker charges to its local ledger for each round that it
+    /// takes part in.
     pub own: Option<Event>,
-    /// Spread of the noise over the rounds; DP-FTRL only.
+    /// How the noise is correlated across rounds. DP-FTRL only.
     pub strategy: Option<Strategy>,
-    /// Grid, ring and noise of the clients' shares, where clients add the noise together.
+    /// The grid, modulus and variance of the noise shares. Distributed mechanisms only.
     pub shares: Option<Shares>,
-    /// The watch over the budget; none if the section names no ε.
+    /// The gate that enforces the budget, or `None` if the section sets no target ε.
     pub gate: Option<Gate>,
-    /// ε of the whole run at the section's δ, with an empty ledger before it.
+    /// The ε of the whole run at the section's δ, starting from an empty ledger.
     pub whole: Report,
 }
 
-/// Why there is no plan.
+/// Why a privacy plan could not be computed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum PlanError {
-    /// Keys of the section do not fit the run.
+    /// The section's keys are inconsistent with the run.
     #[error(transparent)]
     Spec(#[from] SpecError),
-    /// A number is out of bounds.
+    /// A value is out of range.
     #[error(transparent)]
     Parameter(#[from] ParameterError),
-    /// No theorem covers the combination.
+    /// No known theorem covers this combination of mechanism, sampling and adjacency.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
-    /// No noise suffices.
+    /// No noise multiplier achieves the target ε.
     #[error(transparent)]
     Calibration(#[from] CalibrationError),
-    /// No filter can watch it.
-    #[error("no filter can watch this run: {0}")]
+    /// A privacy filter cannot account for this run.
+    #[error("a privacy filter cannot account for this run: {0}")]
     Refusal(#[from] Refusal),
-    /// The accountant makes no statement.
-    #[error("the accountant `{name}` makes no statement about this mechanism; leave `accountant` out")]
+    /// The requested accountant does not support this mechanism.
+    #[error("the accountant `{name}` does not support this mechanism; leave `accountant` out")]
     Silent {
         /// Name of the accountant.
         name: &'static str,
@@ -81,10 +84,11 @@ pub enum PlanError {
 }
 
 impl PrivacySpec {
-    /// The plan for a run with these facts.
+    /// Computes the privacy plan for a run with the dimensions in `facts`.
     ///
     /// # Errors
-    /// If the combination is not covered, a modulus is too small for it, or no noise keeps to the ε.
+    /// Fails if the combination of settings is unsupported, the modulus is too small, or no noise achieves
+    /// the target ε.
     pub fn plan(&self, facts: RunFacts) -> Result<NoisePlan, PlanError> {
         let grid = Grid::new(self.clip_norm, facts.parameters)?;
         let noise_multiplier = match self.noise {
@@ -124,7 +128,8 @@ impl PrivacySpec {
         })
     }
 
-    /// A filter's conversion is Rényi's at one order, so that calibrating with it leaves nothing over.
+    /// Returns the accountant for calibration. A filter converts at one Rényi order, so it must be calibrated
+    /// with the Rényi accountant to match exactly.
     fn calibrates(&self) -> Option<crate::Accountant> {
         if self.stop == Stop::Filter { Some(crate::Accountant::Rdp) } else { self.accountant }
     }
@@ -158,7 +163,7 @@ impl PrivacySpec {
         Ok(ledger)
     }
 
-    /// The event that a worker with noise of its own pays for in a round in which it takes part.
+    /// Returns the event that a worker charges for each round, if it adds the noise itself.
     fn own(&self, noise_multiplier: NoiseMultiplier, facts: RunFacts) -> Option<Event> {
         let (sampling, count) = match self.mechanism {
             MechanismKind::DpSgd => (self.sampling, facts.local_steps),
@@ -168,7 +173,7 @@ impl PrivacySpec {
         Some(Event { mechanism: Mechanism::Gaussian { noise_multiplier }, sampling, count })
     }
 
-    /// The events that are paid for before the first round, and in each.
+    /// Returns the event charged before the first round and the event charged for each round.
     fn events(
         &self,
         z: NoiseMultiplier,
@@ -182,7 +187,7 @@ impl PrivacySpec {
         }
         let steps = if self.mechanism == MechanismKind::DpSgd { facts.local_steps } else { NonZeroU64::MIN };
         if let (Some(cap), MechanismKind::DpSgd) = (self.participation, self.mechanism) {
-            // All steps of the rounds that a record's client may take part in.
+            // Charge in advance for all steps of all rounds in which a record's client may take part.
             let rounds = cap.most.min(facts.rounds);
             let mechanism = Mechanism::Gaussian { noise_multiplier: z };
             let event = Event { mechanism, sampling: self.sampling, count: steps.saturating_mul(rounds) };
@@ -213,7 +218,7 @@ impl PrivacySpec {
             MechanismKind::DpFtrl => {
                 Mechanism::Correlated { noise_multiplier: z, strategy: self.correlation(facts) }
             }
-            // Shares have their own grid, above.
+            // Only the central discrete Gaussian remains, because noise shares were handled above.
             _ => Mechanism::DiscreteGaussian {
                 deviation: Positive::new((grid.variance(z)?.get() as f64).sqrt())?,
                 sensitivity: grid.sensitivity(),
@@ -222,7 +227,7 @@ impl PrivacySpec {
         })
     }
 
-    /// Grid, ring and noise of the clients' shares, if they add the noise together.
+    /// Returns the plan for the noise shares, if the mechanism is distributed.
     fn shares(&self, noise: NoiseMultiplier, facts: RunFacts) -> Option<Shares> {
         let wanted = Wanted {
             law: self.mechanism.law()?,
@@ -235,7 +240,8 @@ impl PrivacySpec {
         Some(Shares::plan(wanted, noise))
     }
 
-    /// The strategy of a run with a cap; independent noise unless the section says otherwise.
+    /// Returns the noise strategy of a run with a participation cap. The default is independent noise in each
+    /// round.
     fn correlation(&self, facts: RunFacts) -> Strategy {
         let rounds = facts.rounds;
         let (most, separation) =
@@ -250,10 +256,10 @@ impl PrivacySpec {
         }
     }
 
-    /// The clipping norm as it moves, if it does.
+    /// Returns the initial adaptive clipping state, if adaptive clipping is enabled.
     ///
     /// # Errors
-    /// If the expected number of clients is out of bounds.
+    /// Fails if the expected number of clients is out of range.
     pub fn adaptive_clip(&self, facts: RunFacts) -> Result<Option<AdaptiveClip>, ParameterError> {
         let expected = Positive::new(facts.clients.get() as f64)?;
         let start = |spec: super::AdaptiveSpec| {

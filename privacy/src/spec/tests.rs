@@ -1,4 +1,4 @@
-//! Sections of run files: plans that keep to their ε, and complaints about those that make no sense.
+//! Tests of the `[privacy]` section: plans meet their ε, and invalid sections give helpful errors.
 
 use std::num::NonZeroU64;
 
@@ -31,7 +31,7 @@ fn changed(pairs: &[(&str, &str)]) -> String {
     })
 }
 
-/// A base for each mechanism.
+/// Returns a valid section for each mechanism.
 fn all() -> Vec<String> {
     let poisson = "sampling = { kind = \"poisson\", rate = 0.05 }";
     let cap = "participation = { most = 4, separation = 20 }";
@@ -74,7 +74,7 @@ fn every_mechanism_survives_a_round_trip_and_keeps_to_its_epsilon() {
         let json = serde_json::to_string(&spec).unwrap();
         assert_eq!(serde_json::from_str::<PrivacySpec>(&json).unwrap(), spec);
         let plan = spec.plan(facts()).unwrap_or_else(|error| panic!("{text}: {error}"));
-        // The cost of the events, summed up here.
+        // Recompute the total cost from the plan's events.
         let mut ledger = Ledger::new(spec.unit(), spec.adjacency());
         plan.before.iter().for_each(|event| ledger.record(event.clone()).unwrap());
         for _ in 0..facts().rounds.get() {
@@ -112,7 +112,7 @@ fn a_section_that_makes_no_sense_says_what_would() {
         ("epsilon = 2.0\n", "", "either `noise_multiplier` or `epsilon`"),
         ("delta = 1e-5", "delta = 0.0", "above 0"),
         ("delta = 1e-5", "delta = 1.5", "`delta` is 1.5"),
-        (poisson, "", "say who takes part"),
+        (poisson, "", "specify who takes part"),
         ("rate = 0.05", "rate = 1.5", "probability"),
         (
             poisson,
@@ -150,8 +150,8 @@ fn a_section_that_makes_no_sense_says_what_would() {
     assert!(error.contains("`modulus_bits` is 8, expected more bits"), "{error}");
     for (from, to, complaint) in [
         ("modulus_bits = 8", "modulus_bits = 25", "from 8 to 24"),
-        ("zero_out", "add_remove", "adds no noise either"),
-        (everyone, poisson, "would tell of a secret draw"),
+        ("zero_out", "add_remove", "an absent client adds no noise"),
+        (everyone, poisson, "would leak the secret sample"),
         (everyone, "participation = { most = 2 }", "a cap is covered for Gaussian noise only"),
         ("mechanism = \"skellam\"\nleast_shares = 40", "mechanism = \"central_gaussian\"", "leave it out"),
     ] {
@@ -162,7 +162,7 @@ fn a_section_that_makes_no_sense_says_what_would() {
     assert!(parse(&silent).unwrap().plan(facts()).is_err());
 }
 
-/// Whatever number stands in a run file or comes over the wire.
+/// Invalid numbers are rejected in both run files and JSON.
 #[test]
 fn no_number_that_makes_no_sense_gets_in() {
     let adaptive =
@@ -190,7 +190,7 @@ fn no_number_that_makes_no_sense_gets_in() {
             "true",
         ] {
             let wrong = text.replacen(number, &format!("{key} = {value}"), 1);
-            // Any finite ε above 0 is one.
+            // Any finite ε above 0 is valid.
             let fine = (key, value) == ("epsilon", "1e300");
             assert_eq!(parse(&wrong).is_ok(), fine, "{wrong}");
         }
@@ -198,7 +198,7 @@ fn no_number_that_makes_no_sense_gets_in() {
     for (number, value) in [("delta = 1e-5", "delta = 1"), ("rate = 0.05", "rate = 1.0000001")] {
         assert!(parse(&changed(&[(number, value)])).is_err(), "{value}");
     }
-    // Whole numbers are numbers.
+    // Integers are accepted where floats are expected.
     let whole =
         [("clip_norm = 1.0", "clip_norm = 1"), ("epsilon = 2.0", "epsilon = 2"), ("rate = 0.05", "rate = 1")];
     assert_eq!(parse(&changed(&whole)).unwrap().clip_norm().get(), 1.0);
@@ -226,7 +226,7 @@ fn a_cap_costs_by_rounds_of_one_unit_and_not_by_rounds_of_the_run() {
     let exact = crate::Mu::new(0.5).unwrap().epsilon(1e-5);
     assert!((four.whole.epsilon / exact - 1.0).abs() < 1e-9, "{four:?}");
     assert!(matches!(four.before.unwrap().mechanism, Mechanism::Correlated { .. }));
-    // More participations than rounds are as many as there are rounds.
+    // A cap above the number of rounds is treated as the number of rounds.
     let exact = crate::Mu::new(10.0 / 4.0).unwrap().epsilon(1e-5);
     assert!((many.whole.epsilon / exact - 1.0).abs() < 1e-9);
 }

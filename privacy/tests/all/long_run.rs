@@ -1,5 +1,5 @@
-//! The bounds for long runs against their reference values, a generic optimiser and a counter-example
-//! to the published ones.
+//! Tests of the long-run bounds against reference values and a generic optimiser, and a counterexample to the
+//! published bounds.
 
 use crate::common::{cases, close, number, positive, whole};
 use privacy::long_run::{
@@ -119,15 +119,15 @@ fn a_bounded_set_of_models() {
         let run = Run { rounds, noise: positive(1.0), clients: 1 };
         let assumption = Assumption::Projected { diameter: positive(number(&case, "D")) };
         let mu = run.last_model(Threat::LastModelOnly, assumption).unwrap().get();
-        // The reference tries up to 400 rounds; so many more are tried here that it may be less.
+        // The reference searches only up to 400 rounds, whereas this implementation searches further.
         assert!(mu * mu <= number(&case, "H2") * (1.0 + 1e-9), "{mu}: {case}");
         assert!(mu * mu >= number(&case, "H2") * (1.0 - 1e-9), "{mu}: {case}");
         assert!(mu * mu <= number(&case, "one_step") * (1.0 + 1e-9), "{mu}: {case}");
     }
 }
 
-/// Two rounds of Noisy-FedAvg in one dimension with linear losses: client 0's gradient is +1 or, in the
-/// neighbour, −1; the others' are 1/2. Returns the last model without noise.
+/// Runs two noise-free rounds of one-dimensional FedAvg with linear losses and returns the last model. Client
+/// 0's gradient is `first` (+1 or −1 in the two neighbouring runs), and the other clients' gradients are 1/2.
 fn two_rounds(first: f64) -> f64 {
     let (clients, steps, rate, clip) = (100, 10, 0.1, 1.0_f64);
     let mut model = 0.0;
@@ -156,7 +156,8 @@ fn two_rounds_with_linear_losses_leak_more_than_was_published() {
         smoothness: positive(1.0),
     };
     let noise = positive(1.0);
-    // The models are Gaussian with variance 2σ²/m, so that their distance over it is μ, exactly.
+    // The last model is Gaussian with variance 2σ²/m, so μ is exactly the distance divided by the standard
+    // deviation.
     let deviation = (2.0_f64 / 100.0).sqrt();
     let leaked = (two_rounds(1.0) - two_rounds(-1.0)).abs() / deviation;
     let theirs = published::fed_avg(local, Schedule::Constant, noise, 2).unwrap();
@@ -182,7 +183,7 @@ fn single_uploads_are_hidden_by_the_noise_of_one_client() {
     assert!((upload - 25.0 * 0.01 * 2.0 / 2.0).abs() < 1e-12, "{upload}");
 }
 
-/// The same minimum by coordinate descent over the distances `z ≥ 0`: it knows nothing of blocks.
+/// Computes the same minimum independently, by coordinate descent over the distances `z ≥ 0`.
 fn by_descent(rounds: &[Round], start: f64) -> f64 {
     let last = rounds.len();
     let mut z = vec![0.0; last + 1];

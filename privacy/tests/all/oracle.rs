@@ -1,5 +1,5 @@
-//! opendp 0.16 as an oracle: its exact sampler (rejection with big rational numbers, Canonne, Kamath and
-//! Steinke 2020) and ours must draw from one law, and its privacy map must give our zCDP.
+//! Tests against OpenDP 0.16. Its exact discrete Gaussian sampler (Canonne, Kamath and Steinke 2020) must
+//! have the same distribution as Starling's, and its privacy map must give the same zCDP cost.
 
 use std::{collections::BTreeMap, num::NonZeroU64};
 
@@ -25,7 +25,8 @@ fn oracle(deviation: f64) -> (Vec<i64>, f64) {
     (noise.invoke(&vec![0; DRAWS]).unwrap(), noise.map(&3.0).unwrap())
 }
 
-/// χ² of two samples of one size over cells of half a deviation, as a standard normal score.
+/// Returns the two-sample χ² statistic as a z-score, for equally large samples in bins of half a standard
+/// deviation.
 fn score(a: &[i64], b: &[i64], deviation: f64) -> f64 {
     let width = ((0.5 * deviation) as i64).max(1);
     let mut cells = BTreeMap::<i64, [f64; 2]>::new();
@@ -49,11 +50,12 @@ fn both_samplers_draw_from_one_law() {
         Key::new([11; 32]).release(deviation).noise_shard(&sampler, 0, 0, &mut ours, 1);
         let deviation = deviation as f64;
         let (theirs, rho) = oracle(deviation);
-        // Their generator has no seed: 6 deviations leave a false alarm a chance of about 1e-8.
+        // OpenDP's generator cannot be seeded. A limit of 6 standard deviations gives a false alarm with
+        // probability about 1e-8.
         let z = score(&ours, &theirs, deviation);
         assert!(z < 6.0, "{deviation}: {z}");
         assert!((rho / (4.5 / (deviation * deviation)) - 1.0).abs() < 1e-9, "{deviation}: {rho}");
-        // The test can fail.
+        // Check that the test detects a wrong distribution.
         let wider: Vec<i64> =
             ours.iter().map(|x| if deviation < 4.0 { x + x % 2 } else { x * 5 / 4 }).collect();
         assert!(score(&wider, &theirs, deviation) > 6.0, "{deviation}");

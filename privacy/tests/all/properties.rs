@@ -1,5 +1,5 @@
-//! Properties of every ledger: the order of recording changes nothing, more releases never cost less, more
-//! noise never costs more, and accountants that are sound agree.
+//! Property tests for ledgers: recording order is irrelevant, more releases never cost less, more noise never
+//! costs more, and sound accountants agree.
 
 use std::num::NonZeroU64;
 
@@ -34,7 +34,7 @@ fn adjacency() -> impl Strategy<Value = Adjacency> {
     prop_oneof![Just(Adjacency::AddRemove), Just(Adjacency::ReplaceOne), Just(Adjacency::ZeroOut)]
 }
 
-/// The ledger of these releases, which the adjacency must cover.
+/// Builds a ledger from `releases`, which `adjacency` must support.
 fn covered(adjacency: Adjacency, releases: &[Release]) -> Ledger {
     let mut ledger = Ledger::new(privacy::Unit::Client, adjacency);
     for (mechanism, sampling, times) in releases {
@@ -44,7 +44,7 @@ fn covered(adjacency: Adjacency, releases: &[Release]) -> Ledger {
     ledger
 }
 
-/// The same cases each time: a bound between two numerical methods must not fail by a new draw.
+/// Uses a fixed seed, so that comparisons between numerical methods cannot fail at random.
 fn config() -> ProptestConfig {
     let rng_seed = proptest::test_runner::RngSeed::Fixed(7);
     ProptestConfig { cases: 24, rng_seed, failure_persistence: None, ..ProptestConfig::default() }
@@ -62,7 +62,7 @@ proptest! {
         let (one, other) = (covered(adjacency, &releases), covered(adjacency, &shuffled));
         prop_assert_eq!(report::epsilon(&one, 1e-6, 1), report::epsilon(&other, 1e-6, 1));
         prop_assert_eq!(rdp::epsilon(&one, 1e-6, 1), rdp::epsilon(&other, 1e-6, 1));
-        // Nor does it whether equal events are one entry or many.
+        // Splitting equal events into many entries must not matter either.
         let mut split = Ledger::new(privacy::Unit::Client, adjacency);
         for event in one.events() {
             for _ in 0..event.count.get() {
@@ -89,14 +89,15 @@ proptest! {
         let grid = pld::epsilon(&ledger, 1e-6, 1).unwrap();
         for accountant in Accountant::ALL {
             let Ok(epsilon) = accountant.epsilon(&ledger, 1e-6, 1) else { continue };
-            // The contour adds a millionth for its quadrature.
+            // The contour accountant adds a relative margin of 1e-6 for quadrature error.
             prop_assert!(least.epsilon <= epsilon * (1.0 + 2e-6), "{accountant:?} {epsilon} {least:?}");
-            // The grid is near the exact value from above: nobody that is sound can be far below it.
+            // The PLD bound is only slightly above the exact value, so no sound accountant can be far below
+            // it.
             prop_assert!(epsilon >= grid * 0.995, "{accountant:?} {epsilon} {grid}");
         }
         let (delta, _) = report::delta(&ledger, least.epsilon, 1);
         prop_assert!(delta < 1.1e-6, "{delta} {least:?}");
-        // Where all losses are a few thousandths the grid's cells are coarse beside them.
+        // When all losses are only a few thousandths, the PLD grid is too coarse for a tight result.
         prop_assert!(delta > 0.99e-6 || least.epsilon < 0.01, "{delta} {least:?}");
     }
 
@@ -126,13 +127,13 @@ fn nothing_released_costs_nothing_by_every_accountant() {
     let empty = ledger(Adjacency::ZeroOut, &[]);
     assert_eq!(report::epsilon(&empty, 1e-5, 1).epsilon, 0.0);
     for accountant in Accountant::ALL {
-        // One that makes no statement says so.
+        // An accountant that does not apply may return an error.
         assert!(accountant.epsilon(&empty, 1e-5, 1).unwrap_or(0.0) == 0.0, "{accountant:?}");
         assert!(accountant.delta(&empty, 0.5, 1).unwrap_or(0.0) == 0.0, "{accountant:?}");
     }
 }
 
-/// Losses that left the grid at one end came back at the other, and ε was 0.
+/// Regression test: losses that overflowed one end of the grid wrapped around to the other and gave ε = 0.
 #[test]
 fn the_grid_refuses_rather_than_wraps() {
     for rounds in [1_000_000_000, 1_000_000_000_000, u64::MAX] {
@@ -152,8 +153,8 @@ fn the_grid_refuses_rather_than_wraps() {
     }
 }
 
-/// Where a tilt stopped short of its saddle, or as much was cut off as was asked for, ε came out too small, by
-/// up to a factor of four. Reference values: mpmath, 360 digits.
+/// Regression test: ε was up to four times too small when the tilt did not reach the saddle point, or when
+/// the truncated mass was as large as δ. The reference values are from mpmath, with 360 digits.
 #[test]
 fn tiny_delta_and_huge_noise_do_not_make_epsilon_too_small() {
     for (z, rounds, delta, want) in [
@@ -179,7 +180,8 @@ fn tiny_delta_and_huge_noise_do_not_make_epsilon_too_small() {
         [(0.5, 1e7, 10, 1e-100), (0.01, 1e9, 1_000_000, 1e-30), (0.01, 1e4, 1_000_000, 1e-100)]
     {
         let whole = ledger(Adjacency::ZeroOut, &[(gaussian(z), poisson(q), rounds)]);
-        // So little a round is one Gaussian of μ = q√T/z, from below up to the mixture's skewness.
+        // With such a small loss per round, the run approaches one Gaussian mechanism with μ = q√T/z, which
+        // is a lower bound up to the mixture's skewness.
         let limit = ledger(
             Adjacency::ZeroOut,
             &[(gaussian(z / (q * (rounds as f64).sqrt())), Sampling::Everyone, 1)],

@@ -1,4 +1,4 @@
-//! Every reference case of an accountant within its tolerance.
+//! Checks each accountant against every reference case, within that case's tolerance.
 
 use crate::common::{
     cases, close, count, gaussian, laplace, ledger, noise, number, orders, poisson, positive, probability,
@@ -10,7 +10,8 @@ use privacy::{
 };
 use serde_json::Value;
 
-/// Not below the reference by more than its error, nor above by more than `max(2e-3, 2e-3·ε)`.
+/// Asserts that `epsilon` is not below the reference by more than the reference's error, nor above it by more
+/// than `max(2e-3, 2e-3·ε)`.
 fn in_range(case: &Value, name: &str, epsilon: f64, reference: f64) {
     let error = case["eps_ref_tol_rel"].as_f64().unwrap_or(0.0).max(1e-6);
     assert!(epsilon >= reference * (1.0 - error), "{name} gives {epsilon}, below {reference}: {case}");
@@ -89,7 +90,8 @@ fn renyi_divergences_of_the_sampled_gaussian() {
 }
 
 fn fixed_size(population: u64, sample: u64, sigma: f64, steps: u64) -> Ledger {
-    // Theirs is the noise over the norm of a replacement, ours over that of a contribution.
+    // The reference's multiplier is relative to the replace-one sensitivity, and Starling's is relative to
+    // the clipping norm.
     let sampling = Sampling::FixedSize { population: count(population), sample: count(sample) };
     ledger(Adjacency::ReplaceOne, &[(gaussian(2.0 * sigma), sampling, steps)])
 }
@@ -149,7 +151,7 @@ fn gaussian_closed_forms() {
     }
 }
 
-/// The grid and the report against dp-accounting's grid, and both consistent.
+/// Checks that the PLD accountant and the overall report agree with dp-accounting's PLD and with each other.
 fn mixed(case: &Value, ledger: &Ledger, group: u32) {
     let (delta, theirs) = (number(case, "delta"), number(case, "dpa_pld_eps"));
     let tolerance = f64::max(2e-3, 1e-3 * theirs);
@@ -396,7 +398,7 @@ fn selection() {
             .map_or(Repetitions::Poisson, |shape| Repetitions::NegativeBinomial { shape });
         let ours =
             epsilon(&ledger, number(&case, "delta"), positive(number(&case, "mean")), repetitions).unwrap();
-        // They minimise over fewer orders.
+        // dp-accounting minimises over fewer orders, so its ε may be slightly larger.
         let theirs = number(&case, "dpa_rdp_eps");
         assert!(ours.epsilon <= theirs + 1e-9 && ours.epsilon >= theirs * 0.998, "{ours:?}: {case}");
     }

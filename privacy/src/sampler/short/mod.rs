@@ -1,19 +1,24 @@
-//! Draws of 32 bits, for noise on every step of a training: there each parameter costs a draw a step, so that
-//! half the key stream is half the cipher.
+//! An exact sampler that uses 32 random bits per sample. DP-SGD needs a sample for every parameter in every
+//! step, so halving the key stream halves the cipher's cost.
 //!
-//! The law is that of [`Kind::Rounded`](super::Kind), as exactly. Under the density of each block
-//! `[jw, (j+1)w)`, `w = 2^k` at most σ/128, lies a box of the height at the block's right end: a point in one
-//! of these is uniform in its block, and needs no trial. What is left of the blocks adds up to one box of
-//! width w and height 1, whatever σ, of which nearly half counts: a height `h` uniform in (0, 1) names a block,
-//! that in which the density falls below it, at `y = √(−2 ln h)·σ/w` blocks from 0, and a point `t` of the
-//! block is kept if it lies before `y`. The draw is among all the boxes and the rest, by the alias method. So
-//! one look decides 99 % of draws; where bits are left open, more are drawn, up to 256 of them compared in
-//! 384-bit arithmetic.
+//! The distribution is that of [`Kind::Rounded`](super::Kind), with the same exactness. The half-line is
+//! divided into blocks `[jw, (j+1)w)`, where `w = 2^k` is at most σ/128. The area under the density has two
+//! parts:
 //!
-//! A number has its own 32 bits, from the highest on: slot, fraction of the slot, offset, sign; what more it
-//! takes comes from a stream beside.
+//! * Each block has a *box* whose height is the density at its right end. A point in a box is uniform in the
+//!   block and is always accepted.
+//! * The *residuals* above the boxes stack into one box of width w and height 1, for any σ, and fill nearly
+//!   half
+//!   of it. A uniform height `h` in (0, 1) selects the block in which the density falls to `h`, at
+//!   `y = √(−2 ln h)·σ/w` blocks from 0. A point `t` in that block is accepted if it lies before `y`.
 //!
-//! Deviations are 2^7 to 2^21 quanta. Beyond, and for all other noise, draws take 64 bits.
+//! The alias method chooses among the boxes and the residual, so one table lookup decides 99% of samples.
+//! Undecided samples take more random bits, up to 256, which are compared in 384-bit arithmetic.
+//!
+//! From the most significant bit, a sample's 32 bits hold the alias table slot, the fraction within the slot,
+//! the offset within the block and the sign. Extra bits come from an auxiliary stream.
+//!
+//! The standard deviation must be from 2^7 to 2^21 quanta. All other noise uses the 64-bit sampler.
 #![allow(clippy::inline_always, reason = "a loop is compiled for a machine only with all that it calls")]
 #![allow(clippy::needless_bitwise_bool, reason = "a branch would keep the loop from being vectorised")]
 
@@ -31,39 +36,39 @@ use simd::vectorised;
 
 const SLOT_BITS: u32 = 12;
 const SLOTS: usize = 1 << SLOT_BITS;
-/// Bits of fraction and offset together; the sign is one more.
+/// Total number of bits for the fraction and the offset.
 const FREE_BITS: u32 = 31 - SLOT_BITS;
-/// Least number of bits of the fraction, so that a cut leaves few draws open.
+/// Minimum number of fraction bits, which keeps ties with a slot's cut rare.
 const LEAST_FRACTION_BITS: u32 = 5;
-/// Streams beside those of the vectors of a release.
+/// Bit of the vector number that selects the auxiliary stream.
 const BESIDE: u32 = 1 << 31;
-/// Draws at a time.
+/// Number of samples per batch.
 pub const DRAWS: usize = SHEAF;
 
-/// Bounds of what a height's logarithm and a place may be where `f64` decides, and what it may be off by:
-/// from 2⁻²⁰ to 13.8 the logarithm of 64 bits of a height is good to 2⁻⁴⁴, and y, below 1,350, to 3e-11.
+/// The range of −ln(height) in which `f64` may decide, and the safety margin on the position. From 2⁻²⁰ to
+/// 13.8, the logarithm of a 64-bit height is accurate to 2⁻⁴⁴, so y (below 1,350) is accurate to 3e-11.
 const SURE_LOG: std::ops::Range<f64> = 1.0 / 1_048_576.0..13.8;
 const SURE_PLACE: f64 = 1e-9;
 
-/// A sampler of the rounded Gaussian by 32 bits a draw.
+/// A sampler of the rounded Gaussian that uses 32 random bits per sample.
 #[derive(Debug, Clone)]
 pub struct Short {
-    /// From the lowest bit on: what else the slot has a part of, and the leading bits of where it begins. 0
-    /// is the rest, `j + 1` block `j`.
+    /// The alias table. From the least significant bit, each entry holds the slot's alias and the leading
+    /// bits of its cut. Outcome 0 is the residual, and outcome `j + 1` is the box of block `j`.
     slots: Box<[u32; SLOTS]>,
     exact_cuts: Vec<[u64; 3]>,
     fields: Fields,
-    /// σ/w
+    /// The standard deviation in blocks, σ/w.
     scale: f64,
     /// `w²/2σ²`
     kappa: Ratio,
     exact_kappa: Fixed,
 }
 
-/// Places of the parts of a word.
+/// Bit layout of a sample's 32 random bits.
 #[derive(Debug, Clone, Copy)]
 struct Fields {
-    /// Bits of a place in a block: half integers.
+    /// Number of bits for the position within a block, in units of ½.
     offset_bits: u32,
     offset_mask: u32,
     fraction_mask: u32,
@@ -90,7 +95,8 @@ impl Fields {
         word >> 1 & self.offset_mask
     }
 
-    /// The noise of a word with what is known of its slot, unless it is open.
+    /// Returns the candidate noise for `word` and its table entry, and whether more random bits are needed to
+    /// decide it.
     #[inline(always)]
     fn propose(self, word: u32, slot: u32) -> (i32, bool) {
         let cut = slot >> SLOT_BITS;
@@ -101,7 +107,7 @@ impl Fields {
         (noise, (outcome == 0) | (fraction == cut))
     }
 
-    /// The integer nearest to a place that is known to half an integer, with the sign of the word.
+    /// Rounds a position given in units of ½ to the nearest integer, and applies the sign bit of `word`.
     #[inline(always)]
     fn noise(self, word: u32, block: u32, offset: u32) -> i32 {
         let size = block.wrapping_shl(self.offset_bits).wrapping_add(offset).wrapping_add(1) >> 1;
@@ -111,18 +117,18 @@ impl Fields {
 }
 
 impl Short {
-    /// A sampler for noise of this variance; `None` if its deviation is not from 2^7 to 2^21: a
-    /// [`Sampler`](super::Sampler) draws it.
+    /// Creates a sampler with this variance. Returns `None` if the standard deviation is not from 2^7 to
+    /// 2^21, in which case use a [`Sampler`](super::Sampler).
     pub fn new(variance: NonZeroU64) -> Option<Self> {
         let variance = variance.get();
         let width = (variance.ilog2() / 2).checked_sub(7)?;
         let offset_bits = width + 1;
         let fraction_bits = FREE_BITS.checked_sub(offset_bits).filter(|bits| *bits >= LEAST_FRACTION_BITS)?;
         let kappa = Ratio { numerator: 1 << (2 * width), denominator: u128::from(variance) << 1 };
-        // Beyond it lies a mass below 2^-130.
+        // The mass beyond the last block is below 2^-130.
         let blocks = (93 * kappa.denominator / kappa.numerator).isqrt() as u64 + 1;
-        // The box of a block is as high as the density where the next one begins; the rest is as the box that
-        // would come before them all.
+        // A block's box is as high as the density at the start of the next block. The residual has height 1,
+        // like a box before block 0.
         let aliases = aliases(probabilities(blocks, kappa, SLOT_BITS), SLOT_BITS);
         let slot = |own: usize| {
             let (cut, other) = aliases[own];
@@ -139,10 +145,10 @@ impl Short {
         })
     }
 
-    /// The draws for one shard of a vector of a release, from the first on.
+    /// Returns the noise generator for one shard of one vector of a release.
     ///
     /// # Panics
-    /// If the vector's number is 2^31 or more.
+    /// Panics if the vector's number is 2^31 or more.
     pub fn draws_of(&self, release: &ReleaseKey, vector: u32, shard: u32) -> Draws<'_> {
         assert!(vector < BESIDE, "short draws: vector {vector}, expected one below 2^31");
         Draws {
@@ -156,7 +162,7 @@ impl Short {
         }
     }
 
-    /// Whether the draw in a slot is below its cut; where its bits meet the cut, more bits decide.
+    /// Returns whether the fraction in `word` is below the slot's cut. Ties are broken with more random bits.
     fn is_own(&self, word: u32, slot: u32, random: &mut impl Rng) -> bool {
         let fraction = self.fields.fraction(word);
         let cut = slot >> SLOT_BITS;
@@ -177,7 +183,7 @@ impl Short {
         false
     }
 
-    /// A draw that begins with a word, whatever it takes.
+    /// Completes the sample that starts with `word`, using as many further random bits as needed.
     fn decide(&self, mut word: u32, random: &mut impl Rng) -> i32 {
         loop {
             let own = Fields::slot(word);
@@ -197,7 +203,7 @@ impl Short {
         }
     }
 
-    /// A place above the boxes, block and offset; `None` if it is above the density, too.
+    /// Samples a point in the residual. Returns its block and offset, or `None` if it lies above the density.
     fn rest(&self, random: &mut impl Rng) -> Option<(u64, u64)> {
         let [height, place] = [random.next_u64(), random.next_u64()];
         let one = 2.0_f64.powi(-64);
@@ -215,8 +221,8 @@ impl Short {
         kept.then(|| (block, place >> (64 - self.fields.offset_bits)))
     }
 
-    /// Decides with 192 more bits of height and place, and a guess of the block. The chance that even these
-    /// leave it open is below 2⁻²⁰⁰.
+    /// Decides a residual sample with 192 more bits each of height and position, starting from an estimate of
+    /// the block. The probability that these bits are insufficient is below 2⁻²⁰⁰.
     #[cold]
     fn rest_exactly(&self, [height, place]: [u64; 2], mut block: u64, random: &mut impl Rng) -> (u64, bool) {
         let mut more = |first| Fixed([first, random.next_u64(), random.next_u64(), random.next_u64(), 0, 0]);
@@ -234,7 +240,7 @@ impl Short {
     }
 }
 
-/// Noise, [`DRAWS`] numbers at a time.
+/// A generator of noise in batches of [`DRAWS`] samples.
 pub struct Draws<'a> {
     sampler: &'a Short,
     columns: Columns,
@@ -242,11 +248,11 @@ pub struct Draws<'a> {
     words: [u32; DRAWS],
     slots: [u32; DRAWS],
     noise: [i32; DRAWS],
-    /// Not 0: the draw is open.
+    /// Non-zero for each sample that is still undecided.
     open: [u8; DRAWS],
 }
 
-// None may end in a log.
+// Keeps the noise out of logs.
 impl std::fmt::Debug for Draws<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Draws(secret)")
@@ -254,7 +260,7 @@ impl std::fmt::Debug for Draws<'_> {
 }
 
 impl Draws<'_> {
-    /// The next ones. At most 14σ + 1 in size.
+    /// Returns the next batch of samples, each with magnitude at most 14σ + 1.
     pub fn next_batch(&mut self) -> &[i32; DRAWS] {
         self.columns.next(&mut self.words);
         look(&self.sampler.slots, &self.words, &mut self.slots);
@@ -283,7 +289,7 @@ impl Draws<'_> {
     }
 }
 
-/// Apart from the rest, since vectors are slow at it.
+/// Looks up each sample's slot. This is a separate scalar loop, because SIMD gathers are slow.
 #[inline(never)]
 fn look(slots: &[u32; SLOTS], words: &[u32; DRAWS], found: &mut [u32; DRAWS]) {
     for (found, word) in found.iter_mut().zip(words) {

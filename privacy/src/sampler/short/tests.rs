@@ -1,4 +1,5 @@
-//! Short draws against the exact law, each of their parts against the slow way.
+//! Tests of the 32-bit sampler against the exact distribution, and of its fast paths against the exact slow
+//! path.
 
 use super::super::{Key, Kind, tests::score};
 use super::*;
@@ -7,7 +8,7 @@ fn variance(x: u64) -> NonZeroU64 {
     NonZeroU64::new(x).unwrap()
 }
 
-/// The least, two that models have, and the largest.
+/// The smallest supported variance, some typical ones, and the largest.
 const VARIANCES: [u64; 5] = [1 << 14, 1 << 20, 5_000_000_000, (1 << 34) + 12_345, (1 << 42) - 1];
 
 fn draw(squared: u64, count: usize, key: u8) -> Vec<i64> {
@@ -36,8 +37,8 @@ fn only_variances_that_fit_are_taken() {
     }
 }
 
-/// Draws a word at a time, from the ordinary order of the cipher's blocks, are other code than the batches'
-/// on this machine, and that of every machine without wide vectors.
+/// Batches use different code from single samples read in standard key stream order. Both must agree, with or
+/// without SIMD support.
 #[test]
 fn a_batch_is_what_single_draws_give_on_every_machine() {
     for squared in VARIANCES {
@@ -62,7 +63,7 @@ fn a_batch_is_what_single_draws_give_on_every_machine() {
     }
 }
 
-/// A generator that always says the same.
+/// A generator that always returns the same value.
 struct Stuck(u64);
 impl rand_chacha::rand_core::TryRng for Stuck {
     type Error = std::convert::Infallible;
@@ -78,7 +79,8 @@ impl rand_chacha::rand_core::TryRng for Stuck {
     }
 }
 
-/// Between the bounds that a tie's bits leave lie the exact probabilities of the boxes and of the rest.
+/// The exact probabilities of the boxes and the residual lie between the results of breaking all ties down
+/// and all ties up.
 #[test]
 fn slots_have_the_exact_probabilities() {
     for squared in [1 << 14, 5_000_000_000, (1 << 42) - 1] {
@@ -112,8 +114,8 @@ fn slots_have_the_exact_probabilities() {
     }
 }
 
-/// Counts of the rests kept in each quarter of a block, by `f64` where that is sure, or by the slow path
-/// always.
+/// Counts the accepted residual samples in each quarter of each block. If `slow` is set, always uses the
+/// exact path.
 fn rests(short: &Short, count: usize, slow: bool) -> Vec<f64> {
     let mut random = Key::new([u8::from(slow); 32]).release(9).stream(0, 0);
     let mut kept = vec![0.0; 4 * SLOTS];
@@ -167,7 +169,7 @@ fn the_ways_agree_wherever_the_fast_one_is_sure() {
     for _ in 0..3_000 {
         let height = random.next_u64();
         let y = (-2.0 * (height as f64 * 2.0_f64.powi(-64)).ln()).sqrt() * short.scale;
-        // Near the edge, where a wrong margin would show.
+        // Test near the acceptance boundary, where a wrong safety margin would show.
         let near = (y.fract() + 1e-8 * (random.next_u64() % 21) as f64 - 1e-7).clamp(0.0, 0.999_999);
         let place = (near * 2.0_f64.powi(64)) as u64;
         let exact = short.rest_exactly([height, place], y as u64 + random.next_u64() % 2, &mut random);
@@ -182,7 +184,7 @@ fn the_ways_agree_wherever_the_fast_one_is_sure() {
     assert!(kept[0] > 300 && kept[1] > 300, "{kept:?}");
 }
 
-/// Says what it was told to, the last first, then nothing.
+/// A generator that returns the given values in reverse order.
 struct Told(Vec<u64>);
 impl rand_chacha::rand_core::TryRng for Told {
     type Error = std::convert::Infallible;

@@ -1,5 +1,5 @@
-//! Reference cases, and shorthands for ledgers. The cases were computed with dp-accounting 0.6,
-//! opacus 1.6, prv-accountant 0.2 and arbitrary-precision quadrature.
+//! Reference cases and helpers for building ledgers. The cases were computed with dp-accounting 0.6, opacus
+//! 1.6, prv-accountant 0.2 and arbitrary-precision quadrature.
 #![allow(clippy::unwrap_used, dead_code, reason = "helpers of tests, not all of which use all")]
 
 use std::num::NonZeroU64;
@@ -7,7 +7,7 @@ use std::num::NonZeroU64;
 use privacy::{Adjacency, Event, Ledger, Mechanism, NoiseMultiplier, Positive, Probability, Sampling, Unit};
 use serde_json::Value;
 
-/// All cases of these kinds.
+/// Returns all reference cases of the given kinds.
 pub(crate) fn cases(kinds: &[&str]) -> Vec<Value> {
     let all: Value = serde_json::from_str(include_str!("../../fixtures/privacy.json")).unwrap();
     let all = all["cases"].as_array().unwrap().clone();
@@ -62,20 +62,20 @@ pub(crate) fn ledger(adjacency: Adjacency, events: &[(Mechanism, Sampling, u64)]
     ledger
 }
 
-/// A Poisson-sampled Gaussian mechanism, from the fields of a case.
+/// Builds the ledger of a Poisson-sampled Gaussian mechanism from a case's fields.
 pub(crate) fn sampled_gaussian(case: &Value) -> Ledger {
     let rate = case["q"].as_f64().unwrap_or(1.0);
     let events = [(gaussian(number(case, "sigma")), poisson(rate), whole(case, "steps"))];
     ledger(Adjacency::AddRemove, &events)
 }
 
-/// |got − want| within a relative tolerance.
+/// Asserts that `got` is within a relative tolerance of `want`.
 pub(crate) fn close(case: &Value, got: f64, want: f64, tolerance: f64) {
     let error = (got - want).abs();
     assert!(error <= tolerance * want.abs(), "{got} is {:e} off {want}: {case}", error / want.abs());
 }
 
-/// The orders of dp-accounting.
+/// Returns the Rényi orders that dp-accounting uses.
 pub(crate) fn orders() -> Vec<f64> {
     let tenths = (1..100).map(|x| 1.0 + f64::from(x) / 10.0);
     tenths.chain((11..64).map(f64::from)).chain([128.0, 256.0, 512.0, 1024.0]).collect()
