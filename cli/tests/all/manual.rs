@@ -1,5 +1,5 @@
-//! The README and the pages under `docs/` against the program: commands that are shown work, and tables that
-//! follow from a registry name what is in it.
+//! Checks the documentation against the binary: documented commands must parse, and tables that list a
+//! registry must be complete. `python/tests/test_tutorials.py` runs the tutorials and checks the links.
 
 use std::{
     fs,
@@ -18,29 +18,38 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Where a shell finds the program first.
+/// Returns a `PATH` in which the binary under test comes first.
 fn path() -> String {
     let programs = Path::new(STARLING).parent().unwrap().display();
     format!("{programs}:{}", std::env::var("PATH").unwrap_or_default())
 }
 
-/// Path and text of the README and of every page.
+/// Returns the path and text of the README and of every page under `docs/`, including subfolders.
 fn pages() -> Vec<(String, String)> {
-    let folder = fs::read_dir(root().join("docs")).unwrap();
-    let names = folder.map(|entry| format!("docs/{}", entry.unwrap().file_name().to_string_lossy()));
-    let pages = names
-        .filter(|name| Path::new(name).extension().is_some_and(|extension| extension == "md"))
-        .chain(["README.md".to_owned()]);
-    pages.map(|name| (name.clone(), read(&name))).collect()
+    let mut pages = vec![("README.md".to_owned(), read("README.md"))];
+    let mut folders = vec!["docs".to_owned()];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(root().join(&folder)).unwrap() {
+            let entry = entry.unwrap();
+            let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
+            if entry.path().is_dir() {
+                folders.push(name);
+            } else if entry.path().extension().is_some_and(|extension| extension == "md") {
+                let text = read(&name);
+                pages.push((name, text));
+            }
+        }
+    }
+    pages
 }
 
-/// The blocks of shell commands of a page, with continued lines joined.
+/// Returns the shell blocks of a page, with continuation lines joined.
 fn scripts(page: &str) -> Vec<String> {
     let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     blocks.map(|block| block.replace("\\\n", " ")).collect()
 }
 
-/// The first cell of each row of all tables.
+/// Returns the first cell of every table row on a page.
 fn first_cells(page: &str) -> Vec<&str> {
     page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next()).collect()
 }
@@ -52,7 +61,7 @@ fn every_command_of_the_manual_is_one_that_the_program_takes() {
     for (name, page) in pages() {
         for line in scripts(&page).iter().flat_map(|script| script.lines()) {
             let Some(at) = line.find("starling ").filter(|_| !line.starts_with('#')) else { continue };
-            // Text behind a comment, a redirection or another command is not its own.
+            // The command ends at a comment, a redirection or the start of another command.
             let ends =
                 [" #", " &", " >", " 2>", " |", ";", ")"].iter().filter_map(|end| line[at..].find(end));
             let command = &line[at..ends.min().map_or(line.len(), |end| at + end)];
@@ -67,11 +76,11 @@ fn every_command_of_the_manual_is_one_that_the_program_takes() {
 }
 
 #[test]
-fn a_newcomer_can_copy_the_federation_of_the_readme() {
-    let readme = read("README.md");
-    assert!(readme.lines().count() <= 60);
-    let script = scripts(&readme).into_iter().find(|script| script.contains("starling coordinator")).unwrap();
-    // The same commands on a free port, with fewer rounds.
+fn a_newcomer_can_copy_the_first_federation() {
+    let mut blocks = scripts(&read("docs/tutorials/first-federation.md"));
+    blocks.retain(|block| !block.starts_with("cargo install"));
+    let script = blocks.concat();
+    // Run the tutorial's commands on a free port, with fewer rounds.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let url = format!("https://127.0.0.1:{port}");
     let script = script

@@ -1,10 +1,10 @@
-//! The page on research against the program: its run file and each of its commands, in order.
+//! Runs the commands of the research tutorial in order, and compares the resulting table with the page.
 
 use std::{fs, path::Path, process::Command};
 
 const STARLING: &str = env!("CARGO_BIN_EXE_starling");
 
-/// The blocks of a page in this language.
+/// Returns the fenced code blocks of a page that are in the given language.
 fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     let fence = format!("```{language}\n");
     page.split(&*fence).skip(1).filter_map(|rest| rest.split("```").next()).collect()
@@ -18,7 +18,7 @@ fn the_page_leads_from_an_idea_to_a_table() {
     let slurm = folder.path().join("deploy/slurm");
     fs::create_dir_all(&slurm).unwrap();
     fs::copy(root.join("deploy/slurm/sweep.sbatch"), slurm.join("sweep.sbatch")).unwrap();
-    // The same commands on fewer data, with fewer rounds, and without a queue before the machine.
+    // Use fewer examples and rounds, and run the SLURM script directly instead of queueing it.
     let run_file = blocks(&page, "toml")[0].replace("rounds = 30", "rounds = 2");
     fs::write(folder.path().join("paper.toml"), run_file).unwrap();
     let commands = blocks(&page, "sh").concat().replace("paper.toml", "paper.toml --examples 800");

@@ -1,0 +1,136 @@
+"""Runs the snippets of the tutorials and the README, and checks the links of the documentation.
+
+In a tutorial, a Python or TOML block starts with a comment that names its file. The shell blocks run in order in one
+shell, and each text block shows output of the commands before it.
+"""
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+from urllib.parse import unquote
+
+import pytest
+
+from federation import PATIENCE, Processes, free_addresses
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "python/README.md"])
+FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
+
+# Tutorials that a Rust test runs. This file runs all others, including any that are added later.
+RUN_BY_RUST = {"research.md": "cli/tests/all/research.rs"}
+TUTORIALS = sorted(page.name for page in (DOCS / "tutorials").glob("*.md") if page.name not in RUN_BY_RUST)
+
+# The binary and the package under test replace the ones that a reader installs.
+PRELUDE = f"""
+cargo() {{ [ "$1" = install ]; }}
+pip() {{ [ "$1" = install ]; }}
+python() {{ "{sys.executable}" "$@"; }}
+"""
+
+
+def blocks(page):
+    """Returns the language and text of each fenced block."""
+    return FENCE.findall(page.read_text())
+
+
+def assert_shown(shown, output):
+    """Checks that the output has each line of a text block. Digests and decimal numbers may differ between CPUs."""
+    for line in shown.splitlines():
+        pattern = re.sub(r"[0-9a-f]{12,}|\d+\\\.\d+", "[0-9a-f.]+", re.escape(line)).replace("…", ".*")
+        assert re.search(pattern, output), f"the page shows `{line}`, but the commands printed:\n{output}"
+
+
+def run_tutorial(name, program, folder):
+    """Runs a tutorial on free ports, checks the output that it shows, and returns the real output."""
+    (address,) = free_addresses(1)
+
+    def on_free_ports(text):
+        return re.sub(r"127\.0\.0\.1:(8080|7082)", "127.0.0.1:0", text.replace("127.0.0.1:7077", address))
+
+    samples = shutil.copytree(ROOT / "deploy/samples", folder / "deploy/samples")
+    for sample in samples.glob("*.toml"):
+        sample.write_text(on_free_ports(sample.read_text()))
+    commands, shown = [], []
+    for language, text in blocks(DOCS / "tutorials" / name):
+        if language == "sh":
+            commands.append(text)
+        elif language == "text":
+            shown.append(text)
+        else:
+            file = re.match(r"# ([\w-]+\.(?:py|toml))\n", text)
+            assert file, f"{name} has a block that this test cannot run; start it with `# FILE`:\n{text}"
+            (folder / file[1]).write_text(on_free_ports(text))
+    assert commands, f"{name} has no commands to run"
+    with Processes(folder, program) as processes:
+        script = PRELUDE + "".join(commands)
+        shell = processes.start("tutorial", "bash", "-euc", script, STARLING_COORDINATOR=f"https://{address}")
+        assert shell.wait(PATIENCE) == 0
+        output = processes.log("tutorial")
+    assert_shown("".join(shown), output)
+    return output
+
+
+@pytest.mark.parametrize("name", TUTORIALS)
+def test_a_tutorial_runs_and_prints_what_it_shows(name, program, tmp_path):
+    output = run_tutorial(name, program, tmp_path)
+    accuracies = [float(value) for value in re.findall(r"^accuracy[ \w]*: ([\d.]+)$", output, re.MULTILINE)]
+    assert all(accuracy > 0.9 for accuracy in accuracies)
+
+
+def test_every_tutorial_is_run_by_a_test():
+    for name, test in RUN_BY_RUST.items():
+        assert f"docs/tutorials/{name}" in (ROOT / test).read_text()
+        assert {language for language, _ in blocks(DOCS / "tutorials" / name)} <= {"sh", "toml", "latex"}
+    pages = {page.relative_to(DOCS / "tutorials").as_posix() for page in (DOCS / "tutorials").rglob("*.md")}
+    assert pages == {*TUTORIALS, *RUN_BY_RUST}
+
+
+def test_the_python_example_of_the_readme_learns(program, tmp_path):
+    (example,) = [text for language, text in blocks(ROOT / "README.md") if language == "python"]
+    (tmp_path / "example.py").write_text(example)
+    with Processes(tmp_path, program) as processes:
+        output = processes.run(sys.executable, "example.py")
+    assert float(output.removeprefix("training loss:")) < 0.6
+
+
+def anchors(page):
+    """Returns the anchors that GitHub generates for the headings of a page."""
+    found = set()
+    for heading in re.findall(r"^#+ (.*)", FENCE.sub("", page.read_text()), re.MULTILINE):
+        text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", heading)
+        anchor = slug = re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-")
+        repeats = 0
+        while anchor in found:
+            repeats += 1
+            anchor = f"{slug}-{repeats}"
+        found.add(anchor)
+    return found
+
+
+def relative_links(page):
+    """Yields the file and the anchor of each relative link outside code."""
+    prose = re.sub(r"`[^`\n]*`", "", FENCE.sub("", page.read_text()))
+    for link in re.findall(r"\]\(([^)\s]+)\)", prose):
+        if not re.match(r"[a-z]+:", link):
+            path, _, anchor = unquote(link).partition("#")
+            yield Path(os.path.normpath(page.parent / path)) if path else page, anchor
+
+
+def test_relative_links_and_anchors_resolve():
+    broken = [
+        f"{page.relative_to(ROOT)}: {os.path.relpath(target, ROOT)}#{anchor}"
+        for page in PAGES
+        for target, anchor in relative_links(page)
+        if not target.exists() or (anchor and target.suffix == ".md" and anchor not in anchors(target))
+    ]
+    assert not broken, "\n".join(broken)
+
+
+def test_the_index_lists_every_page():
+    index = DOCS / "README.md"
+    listed = {target for target, _ in relative_links(index)}
+    assert set(DOCS.rglob("*.md")) - listed == {index}
