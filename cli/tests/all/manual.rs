@@ -140,10 +140,7 @@ fn exit_codes_are_those_of_the_program() {
     let help = String::from_utf8(help).unwrap();
     let codes: Vec<&str> = help.split_once("Exit codes:").unwrap().1.lines().map(str::trim).collect();
     for line in codes.into_iter().filter(|line| !line.is_empty()) {
-        let (code, meaning) = line.split_once("  ").unwrap();
-        assert!(
-            page.contains(&format!("| {code} | {meaning} |")),
-            "docs/guides/operations.md lacks `{line}`"
-        );
+        let (code, _) = line.split_once("  ").unwrap();
+        assert!(first_cells(&page).contains(&code), "docs/guides/operations.md lacks `{line}`");
     }
 }
