@@ -1,7 +1,8 @@
-//! A model of candle in a federation: `cargo run -p worker --features candle --example candle -- NAME COORDINATOR`.
+//! Trains a candle model in a federation: `cargo run -p worker --features candle --example candle -- NAME
+//! COORDINATOR`.
 //!
-//! A program of one's own needs three crates: `candle-core`, `candle-nn`, and this one with the feature `candle`. Its
-//! run file says `[model]` with `kind = "external"` and `name = "rings"`.
+//! Your own binary needs three crates: `candle-core`, `candle-nn`, and this crate with the `candle` feature.
+//! In the run file, set `kind = "external"` and `name = "rings"` under `[model]`.
 
 use candle_core::{DType, Device, Result, Tensor};
 use candle_nn::{Linear, Module, VarBuilder, VarMap, linear, loss::cross_entropy};
@@ -15,7 +16,7 @@ use worker::{
 const TRAIN: usize = 400;
 const TEST: usize = 100;
 
-/// Two layers that tell points inside a ring from those outside.
+/// A two-layer network that classifies points as inside or outside a ring.
 struct Net {
     hidden: Linear,
     out: Linear,
@@ -31,7 +32,7 @@ impl Net {
     }
 }
 
-/// Points of this site, and for each whether it is outside.
+/// This site's points, each labelled with whether it is outside the ring.
 #[derive(Clone)]
 struct Points {
     places: Tensor,
@@ -52,7 +53,7 @@ impl Points {
     }
 }
 
-/// Loss and hits on all points, as sums with their number.
+/// Returns the loss and accuracy over all points, each as `(sum, count)`.
 fn measure(net: &Net, points: &Points) -> Result<Metrics> {
     let count = points.outside.elem_count() as f64;
     let guess = net.forward(&points.places)?;
@@ -65,11 +66,11 @@ fn measure(net: &Net, points: &Points) -> Result<Metrics> {
     Ok(metrics)
 }
 
-/// The model on this site's points.
+/// Builds the model and this site's data.
 fn model() -> Result<impl Objective> {
     let (map, device) = (VarMap::new(), Device::Cpu);
     let variables = VarBuilder::from_varmap(&map, DType::F32, &device);
-    // Both have the same variables.
+    // Both networks share the same variables.
     let (net, judged) = (Net::new(&variables)?, Net::new(&variables)?);
     let (train, test) = (Points::new(TRAIN, &device)?, Points::new(TEST, &device)?);
     let seen = train.clone();
@@ -91,7 +92,7 @@ async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Takes part until `stop` completes.
+/// Runs the worker until `stop` completes.
 pub(crate) async fn serve(
     config: Config,
     stop: impl Future<Output = ()>,

@@ -1,5 +1,7 @@
-//! Connections of a worker to its coordinator, and how it comes by its certificate: enrolled once with a
-//! join token, renewed before it ends, its key made here and never sent.
+//! Connects a worker to its coordinator and manages the worker's certificate.
+//!
+//! The worker enrols once with a join token and renews its certificate before it expires. The private key is
+//! generated locally and never sent.
 
 use crate::{Config, ConfigError, WorkerError, session::backoff};
 use algorithms::seed;
@@ -20,24 +22,24 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Connecting may take so long.
+/// Timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_secs(5);
-/// A due renewal is looked for so often.
+/// Maximum and minimum intervals between checks for a due renewal.
 const RENEWAL_CHECK: Duration = Duration::from_secs(30);
 const RENEWAL_CHECK_MIN: Duration = Duration::from_millis(200);
 
-/// Why no encrypted connection to a coordinator can be prepared.
+/// Error in setting up TLS for a connection to the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
-    /// Key, certificate and authority of a bundle do not belong together.
+    /// The bundle's key, certificate and certificate authority do not match.
     #[error("{0}")]
     Bundle(IdentityError),
-    /// The TLS library refuses the settings for an enrolment.
+    /// The TLS library rejected the enrolment settings.
     #[error("{0}")]
     Enrolment(IdentityError),
 }
 
-/// A coordinator's address and how connections to it are made.
+/// A coordinator's address and the connector used to reach it.
 #[derive(Debug, Clone)]
 pub struct Route {
     url: String,
@@ -45,15 +47,16 @@ pub struct Route {
 }
 
 impl Route {
-    /// Makes a route without encryption.
+    /// Creates an unencrypted route.
     pub fn plain(url: &str, dial: Arc<dyn Dial>) -> Self {
         Self { url: url.to_owned(), connector: Connector::new(dial, None) }
     }
 
-    /// Makes a route for the holder of a certificate, which may be replaced while the route is used.
+    /// Creates a route that authenticates with a client certificate. The certificate can be replaced while
+    /// the route is in use.
     ///
     /// # Errors
-    /// If key and certificate do not belong together.
+    /// Fails if the key and the certificate do not match.
     pub fn known(
         url: &str,
         dial: Arc<dyn Dial>,
@@ -64,24 +67,24 @@ impl Route {
         Ok((Self { url: url.to_owned(), connector: Connector::new(dial, Some(tls)) }, current))
     }
 
-    /// Makes a route for somebody who only knows the authority's fingerprint.
+    /// Creates a route for enrolment, when only the certificate authority's fingerprint is known.
     ///
     /// # Errors
-    /// If the library refuses the settings.
+    /// Fails if the TLS library rejects the settings.
     pub fn newcomer(url: &str, dial: Arc<dyn Dial>, authority: Fingerprint) -> Result<Self, RouteError> {
         let tls = identity::enrolling(authority).map_err(RouteError::Enrolment)?;
         Ok(Self { url: url.to_owned(), connector: Connector::new(dial, Some(tls)) })
     }
 
-    /// Gives what makes connections.
+    /// Returns the connector that opens connections.
     pub fn connector(&self) -> Connector {
         self.connector.clone()
     }
 
-    /// The settings that all connections share.
+    /// Returns an endpoint with the settings that all connections share.
     ///
     /// # Errors
-    /// If the address is none.
+    /// Fails if the address is not a valid URL.
     pub fn endpoint(&self) -> Result<Endpoint, ConfigError> {
         let endpoint = Endpoint::from_shared(self.url.clone()).map_err(|error| ConfigError {
             key: "coordinator",
@@ -101,11 +104,12 @@ impl Route {
     }
 }
 
-/// Asks for a certificate with a token and puts it into `file`. The same key asks again if an answer
-/// was lost.
+/// Requests a certificate with a join token and saves it to `file`. A retry after a lost response uses the
+/// same key.
 ///
 /// # Errors
-/// Fails as the coordinator says; `Unavailable` if it cannot be reached, `Internal` if the file failed.
+/// Returns the coordinator's error, `Unavailable` if it cannot be reached, or `Internal` if the file cannot
+/// be used.
 pub async fn enrol(
     url: &str,
     dial: Arc<dyn Dial>,
@@ -128,10 +132,10 @@ pub async fn enrol(
     request.complete(answer.certificate, answer.authority, token.authority()).map_err(|error| failed(&error))
 }
 
-/// Asks for another certificate for the same holder and puts it into `file`.
+/// Requests a new certificate for the same identity and saves it to `file`.
 ///
 /// # Errors
-/// Fails as [`enrol`] does.
+/// Same as [`enrol`].
 pub async fn renew(route: &Route, bundle: &Bundle, file: &Path) -> Result<Bundle, Status> {
     let failed = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
     let request = SigningRequest::open(file).map_err(|error| failed(&error))?;
@@ -143,10 +147,10 @@ pub async fn renew(route: &Route, bundle: &Bundle, file: &Path) -> Result<Bundle
     request.complete(answer.certificate, answer.authority, trusted).map_err(|error| failed(&error))
 }
 
-/// A route to a coordinator for the holder of a certificate, and what keeps that fresh while the holder lives.
+/// A route to the coordinator, with the state needed to keep its client certificate renewed.
 #[derive(Debug)]
 pub struct Membership {
-    /// The route.
+    /// Route to the coordinator.
     pub route: Route,
     renewal: Option<Renewal>,
 }
@@ -158,16 +162,16 @@ struct Renewal {
     current: Arc<Current>,
 }
 
-/// The route that a worker's configuration asks for; enrols first if that is due, trying until the
-/// coordinator answers.
+/// Builds a worker's route from its configuration. Enrols first if necessary, retrying until the coordinator
+/// responds.
 pub(crate) async fn join(config: &Config, dial: Arc<dyn Dial>) -> Result<Membership, WorkerError> {
     join_as(Role::Worker, config, dial).await
 }
 
-/// The route that a configuration asks for, for a holder of this role: a worker, or a relay that speaks for many.
+/// Builds the route from a configuration for the given role: a worker, or a relay that acts for many workers.
 ///
 /// # Errors
-/// If the certificate cannot be used, or the coordinator refuses the token.
+/// Fails if the certificate cannot be used or the coordinator rejects the token.
 pub async fn join_as(role: Role, config: &Config, dial: Arc<dyn Dial>) -> Result<Membership, WorkerError> {
     let url = &config.coordinator;
     if !config.is_encrypted() {
@@ -241,12 +245,12 @@ fn is_passing(status: &Status) -> bool {
 }
 
 impl Membership {
-    /// The certificate that the worker shows, if it has one.
+    /// Returns the worker's client certificate, if it has one.
     pub(crate) fn certificate(&self) -> Option<Arc<Current>> {
         self.renewal.as_ref().map(|renewal| Arc::clone(&renewal.current))
     }
 
-    /// Renews the certificate after two thirds of its life, as long as it is polled.
+    /// Renews the certificate after two thirds of its lifetime. The future never completes.
     pub async fn keep(self) {
         let Some(Renewal { file, mut bundle, current }) = self.renewal else {
             return std::future::pending().await;
@@ -284,22 +288,22 @@ impl Membership {
     }
 }
 
-/// How long this process has had its certificate.
+/// Time since this process obtained its certificate.
 struct Held {
     since: Instant,
-    /// Whether the process has started with it.
+    /// Whether this is the certificate that the process started with.
     is_first: bool,
 }
 
 impl Held {
-    /// Whether another one is asked for at `now`, in seconds since 1970.
+    /// Returns whether renewal is due at `now`, in Unix seconds.
     fn is_due(&self, holder: &Identity, now: u64) -> bool {
         let life = holder.not_after.saturating_sub(holder.issued);
         if now >= holder.issued {
             return now - holder.issued >= life * 2 / 3;
         }
-        // Either it was issued by a clock that ran ahead, which another one mends, or this machine's clock is behind,
-        // which another one does not.
+        // The issue time is in the future. Renewal helps if the issuer's clock was ahead, but not if this
+        // machine's clock is behind.
         self.is_first || self.since.elapsed().as_secs() >= life / 3
     }
 }
@@ -308,7 +312,7 @@ fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// An error with its causes: the first alone says "transport error".
+/// Formats an error with its causes, because the outermost message is often just "transport error".
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

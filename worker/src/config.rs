@@ -1,7 +1,7 @@
-//! Configuration of a worker by its owner: its name, its coordinator, where its data lies.
+//! Schema of the worker configuration: the worker's name, its coordinator and the locations of its data.
 //!
-//! A run names a data set, never a path: what a name means on this machine is said here and stays
-//! here. Reading the file and the environment is the command line's business; this is the schema.
+//! A run names a data set, never a path. This configuration maps names to local paths, and the mapping never
+//! leaves the machine. The command-line crate reads the file and the environment.
 
 use crate::{policy::Policy, provider::ProviderConfig, rules::Rules, secure::Secure};
 use data::Source;
@@ -19,106 +19,116 @@ use training::{Resources, objective};
 #[serde(deny_unknown_fields)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a key of a file")]
 pub struct Config {
-    /// Unique in the fleet. A worker that comes back under its name is the same worker: its client
-    /// state belongs to the name.
+    /// Name of the worker, which must be unique in the fleet. Client state belongs to the name, so a worker
+    /// that reconnects under it is treated as the same worker.
     pub name: WorkerName,
-    /// `https://HOST:PORT` of the coordinator; `http://` for one that serves plaintext.
+    /// Address of the coordinator as `https://HOST:PORT`, or `http://HOST:PORT` if it does not use TLS.
+    /// Defaults to `https://127.0.0.1:7077`.
     #[serde(default = "default_coordinator")]
     pub coordinator: String,
-    /// Must be true for plaintext to another machine: everyone on the way could read and change models.
+    /// Allows unencrypted connections to other machines. Anyone on the network path could then read and
+    /// modify models. Defaults to false.
     #[serde(default)]
     pub insecure: bool,
-    /// The worker's key and certificate. Written when it enrols; absent: `identity.pem` in the state
-    /// directory.
+    /// Path of the worker's key and certificate, which are written at enrolment. Defaults to `identity.pem`
+    /// in the state directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<PathBuf>,
-    /// A join token, for the first start. It is a secret: better in `STARLING__TOKEN` than in a file.
+    /// Join token for the first start. It is a secret, so prefer the `STARLING__TOKEN` environment variable
+    /// to a file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Token>,
-    /// File that holds a join token, as Kubernetes and Docker mount secrets. Read when there is no `token`.
+    /// File that contains a join token, such as a Kubernetes or Docker secret. Used only if `token` is not
+    /// set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
-    /// Folder that keeps client state between rounds. One process at a time; created if absent.
+    /// Directory that stores client state between rounds. It is created if missing, and only one process may
+    /// use it at a time. Defaults to `starling-worker`.
     #[serde(default = "default_state_dir")]
     pub state_dir: PathBuf,
-    /// Threads that training may use; 0: one for each core. Results do not depend on it.
+    /// Number of training threads. The default, 0, uses one per core. Results do not depend on it.
     #[serde(default)]
     pub threads: usize,
-    /// Device that trains: `auto` (a GPU where one can be used, else the CPU), `cpu`, `cuda` or `cuda:N`.
-    /// Results are the same bytes on devices of the same kind.
+    /// Training device: `auto` (a GPU if one is usable, otherwise the CPU), `cpu`, `cuda` or `cuda:N`.
+    /// Devices of the same kind give identical results.
     #[serde(default)]
     pub device: Choice,
-    /// Number format of products on a GPU: `f32`, `tf32` or `bf16`.
+    /// Precision of matrix products on a GPU: `f32`, `tf32` or `bf16`.
     #[serde(default)]
     pub precision: Precision,
-    /// Ends when a run in which this worker took part is over and no other has work for it.
+    /// Exits once a run that this worker took part in has ended and no other run has work for it. Defaults to
+    /// false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub until_done: bool,
-    /// Whether it tells a run without a schema what its tables and images look like: names, classes and exact sums over
-    /// at least 5 rows. Without that, such a run needs its schema in the run file.
+    /// Allows the worker to describe its tables and images to a run that has no schema. It then sends names,
+    /// classes and exact sums over at least 5 rows. If false, such a run must include a schema in its run
+    /// file. Defaults to true.
     #[serde(default = "yes")]
     pub describes_data: bool,
-    /// Lets a run's metrics show the scores on its held-out data under its name, beside those of all workers together.
+    /// Allows a run's metrics to show this worker's held-out scores under its name, in addition to the
+    /// aggregate. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tells_scores: bool,
-    /// Address at which the worker tells its own health (`grpc.health.v1`, in clear and to everybody who asks);
-    /// absent: nowhere.
+    /// Address (`IP:PORT`) on which the worker serves `grpc.health.v1`, without encryption or authentication.
+    /// Disabled by default.
     #[serde(default, deserialize_with = "address", skip_serializing_if = "Option::is_none")]
     pub health: Option<SocketAddr>,
     /// The data sets that this worker offers, by the name that runs use.
     #[serde(default, rename = "data", alias = "datasets")]
     pub datasets: BTreeMap<String, Source>,
-    /// Models of the owner's, by the name that runs use: each is a process that the worker starts.
+    /// Custom models, by the name that runs use. Each one runs in a process that the worker starts.
     #[serde(default, rename = "model", skip_serializing_if = "BTreeMap::is_empty")]
     pub models: BTreeMap<String, objective::Command>,
-    /// Models of others that only answer, by the name that runs use.
+    /// Providers of black-box models, which can only be queried, by the name that runs use.
     #[serde(default, rename = "provider", skip_serializing_if = "BTreeMap::is_empty")]
     pub providers: BTreeMap<String, ProviderConfig>,
-    /// Privacy budget of all runs together, by the name of a data set or of a custom model. Such data are used only by
-    /// runs whose workers add the noise themselves.
+    /// Total privacy budget across all runs, by the name of a data set or a custom model. Data with a budget
+    /// is used only by runs in which workers add the noise themselves.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub budgets: BTreeMap<String, Budget>,
-    /// Which algorithms of others this worker runs.
+    /// Custom algorithms that this worker is allowed to run.
     #[serde(default)]
     pub rules: Rules,
-    /// Which part of every data set is this worker's when a run divides one data set among workers
-    /// (demo, experiments). Workers with data of their own leave it out.
+    /// This worker's shard when a run partitions one data set among workers, as in demos and experiments.
+    /// Omit it for a worker with its own data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
-    /// Demands of the owner on secure aggregation; absent: this worker cannot mask its updates.
+    /// The site owner's settings for secure aggregation. Without this section, the worker cannot mask its
+    /// updates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secure: Option<Secure>,
-    /// The site owner's limits on runs; see [`Config::effective_policy`] for what applies without the section.
+    /// The site owner's limits on runs. Without this section the defaults apply, except that there is no
+    /// minimum number of records while `describes_data` is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Policy>,
 }
 
-/// A configuration that parses but cannot work.
+/// A configuration value that parses but is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("worker configuration: `{key}` is {value}; expected {expected}")]
 pub struct ConfigError {
-    /// The key.
+    /// Name of the invalid key.
     pub key: &'static str,
     /// Value that was given.
     pub value: String,
-    /// Description of a value that would be right.
+    /// Description of the valid values.
     pub expected: String,
 }
 
 impl Config {
-    /// Takes the join token out of `token_file`, if there is one and it is needed.
+    /// Reads the join token from `token_file`, if that is set and a token is needed.
     ///
     /// # Errors
-    /// If the file cannot be read or holds no token.
+    /// Fails if the file cannot be read or does not contain a token.
     pub fn read_token(&mut self) -> Result<(), ConfigError> {
         let Some(file) = self.token_file.as_ref().filter(|_| self.token.is_none()) else { return Ok(()) };
         let wrong = |error: &dyn std::fmt::Display| ConfigError {
             key: "token_file",
             value: format!("`{}` ({error})", file.display()),
-            expected: "a file with what `starling token create` printed".into(),
+            expected: "a file with the output of `starling token create`".into(),
         };
         if !file.exists() && self.identity_file().exists() {
-            // It has enrolled, and the secret was taken away.
+            // The worker has enrolled and the token file has since been removed.
             return Ok(());
         }
         let text = files::read_settings(file).map_err(|error| wrong(&error))?;
@@ -126,7 +136,7 @@ impl Config {
         Ok(())
     }
 
-    /// A configuration with the defaults of every optional key.
+    /// Creates a configuration with the default value of every optional key.
     pub fn new(name: WorkerName) -> Self {
         Self {
             name,
@@ -154,10 +164,10 @@ impl Config {
         }
     }
 
-    /// Checks what the types cannot say.
+    /// Validates the constraints that the types do not enforce.
     ///
     /// # Errors
-    /// Names the key, its value and what was expected.
+    /// Names the invalid key, its value and what was expected.
     pub fn check(&self) -> Result<(), ConfigError> {
         let wrong = |key, value: String, expected: &str| {
             Err(ConfigError { key, value, expected: expected.to_owned() })
@@ -221,7 +231,7 @@ impl Config {
         self.secure.as_ref().map_or(Ok(()), Secure::check)
     }
 
-    /// Whether the coordinator is reached by TLS.
+    /// Returns whether the connection to the coordinator uses TLS.
     pub fn is_encrypted(&self) -> bool {
         self.coordinator.starts_with("https://")
     }
@@ -243,14 +253,14 @@ impl Config {
         }
     }
 
-    /// Threads for training: what was asked for, or one for each core.
+    /// Returns the number of training threads: the configured value, or one per core.
     pub fn training_threads(&self) -> usize {
         let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         if self.threads == 0 { cores() } else { self.threads }
     }
 }
 
-/// Whether a host in a URL is this machine.
+/// Returns whether a URL's host is `localhost` or a loopback address.
 pub fn is_loopback(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
@@ -259,7 +269,7 @@ pub fn is_loopback(host: &str) -> bool {
 fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let wrong =
-        |_| D::Error::custom(format!("`{text}` is no address; expected IP:PORT, e.g. 127.0.0.1:7081"));
+        |_| D::Error::custom(format!("`{text}` is not an address; expected IP:PORT, e.g. 127.0.0.1:7081"));
     text.parse().map(Some).map_err(wrong)
 }
 

@@ -1,7 +1,8 @@
-//! The disclosure record: one line for everything that leaves the site and depends on its records.
+//! The disclosure record: an append-only log of everything that leaves the site and depends on its data.
 //!
-//! A line is on disk before the disclosure is sent, so the record may list something that never arrived, but never
-//! lacks something that did. Run files and statistics are stored once, under their digest, in a folder next to it.
+//! Each entry is on disk before the disclosure is sent. The record may therefore list something that never
+//! arrived, but it never omits something that did. Run files and statistics are stored once, by digest, in a
+//! folder next to it.
 
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use std::{
 const FILE: &str = "disclosures.jsonl";
 const FOLDER: &str = "disclosures";
 
-/// What was disclosed.
+/// Kind of information that was disclosed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DisclosureKind {
@@ -44,7 +45,7 @@ pub struct Disclosure {
     pub run: String,
     /// Round, counted from 0 as in a run's events; absent before the first.
     pub round: Option<u64>,
-    /// What was disclosed.
+    /// Kind of information that was disclosed.
     pub kind: DisclosureKind,
     /// Data set, or the ledger name of a custom model.
     pub data: String,
@@ -52,7 +53,7 @@ pub struct Disclosure {
     pub run_file: Digest,
     /// Public key that signed the run file, if the policy requires a signature.
     pub submitter: Option<String>,
-    /// Size of the payload.
+    /// Size of the payload in bytes.
     pub bytes: u64,
     /// Digest of the payload. Statistics are stored under it.
     pub digest: Digest,
@@ -60,9 +61,9 @@ pub struct Disclosure {
     pub masked: bool,
     /// ε of the ledger after this release, if this worker added noise to it.
     pub epsilon: Option<f64>,
-    /// δ of that ε.
+    /// The δ at which `epsilon` is reported.
     pub delta: Option<f64>,
-    /// Text of a failure, or the metrics of scores, as sent.
+    /// The failure message as it was sent, or a summary of the scores that were sent.
     pub message: Option<String>,
 }
 
@@ -70,12 +71,13 @@ pub struct Disclosure {
 #[derive(Debug)]
 pub struct DisclosureLog {
     state_dir: PathBuf,
-    /// Open once the first line was written, and closed again after a failed write.
+    /// The open log file. `None` before the first write and after a failed write.
     file: Option<File>,
 }
 
 impl DisclosureLog {
-    /// The record in a state directory. Only the process that holds the directory's lock may append.
+    /// Creates a handle to the record in a state directory. Only the process that holds the directory's lock
+    /// may append.
     pub fn new(state_dir: &Path) -> Self {
         Self { state_dir: state_dir.to_owned(), file: None }
     }
@@ -121,10 +123,10 @@ impl DisclosureLog {
         Ok(())
     }
 
-    /// Reads the lines, oldest first. A last line without its end is left out, because nothing was sent for it.
+    /// Reads the entries, oldest first. An incomplete last line is skipped, because nothing was sent for it.
     ///
     /// # Errors
-    /// If the file cannot be opened. Each item fails if its line is damaged.
+    /// Fails if the file cannot be opened. An individual item fails if its line is corrupt.
     pub fn read(&self) -> io::Result<impl Iterator<Item = io::Result<Disclosure>> + use<>> {
         let mut reader = match File::open(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -143,7 +145,8 @@ impl DisclosureLog {
         }))
     }
 
-    /// Whether an open file is still the one at the record's path: an owner may have archived or replaced it.
+    /// Returns whether an open file is still at the record's path. The owner may have archived or replaced
+    /// it.
     fn is_current(&self, file: &File) -> bool {
         let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         let at_path = fs::metadata(self.path()).map(identity).ok();

@@ -1,64 +1,66 @@
-//! Why a worker process ends. Everything else (a lost connection, a refused update, data that cannot
-//! be read) is reported to the coordinator and survived.
+//! Fatal worker errors.
+//!
+//! The worker survives all other failures, such as a lost connection, a rejected update or unreadable data,
+//! and reports them to the coordinator.
 
 use crate::config::ConfigError;
 use std::path::PathBuf;
 
-/// Why a worker ended by itself.
+/// An error that stops the worker.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkerError {
-    /// The configuration cannot work.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The state directory cannot be used.
     #[error("state directory {}: {problem}", path.display())]
     StateDir {
-        /// The directory.
+        /// Path of the directory.
         path: PathBuf,
-        /// Problem, and what would help.
+        /// The problem and how to fix it.
         problem: String,
     },
     /// A privacy ledger cannot be used.
     #[error(transparent)]
     Ledger(#[from] crate::ledger::LedgerFault),
-    /// Keys or settings of secure aggregation.
+    /// The keys or settings for secure aggregation cannot be used.
     #[error(transparent)]
     Secure(#[from] crate::secure::SecureFault),
-    /// The worker's certificate.
+    /// The worker's certificate is missing or cannot be used.
     #[error("identity {}: {detail}", file.display())]
     Identity {
-        /// The file.
+        /// Path of the identity file.
         file: PathBuf,
-        /// Problem, and what would help.
+        /// The problem and how to fix it.
         detail: String,
     },
-    /// Coordinator and worker cannot work together; trying again would not help.
+    /// The coordinator and the worker are incompatible, so retrying would not help.
     #[error("the coordinator at {coordinator} refuses this worker: {detail}")]
     Refused {
         /// Address of the coordinator.
         coordinator: String,
-        /// Words of the coordinator.
+        /// The coordinator's explanation.
         detail: String,
     },
-    /// The coordinator lets nobody join with this token or name.
+    /// The coordinator rejected the join token or the worker's name.
     #[error("the coordinator at {coordinator} does not let this worker join: {detail}")]
     Denied {
         /// Address of the coordinator.
         coordinator: String,
-        /// Words of the coordinator.
+        /// The coordinator's explanation.
         detail: String,
     },
-    /// A model of the worker's owner.
+    /// A custom model cannot be started or used.
     #[error("{0}")]
     Model(String),
-    /// The run file of a peer.
+    /// A peer's run file is invalid or cannot be run.
     #[error("run file: {0}")]
     Run(String),
     /// A peer cannot train, or its training failed.
     #[error("{0}")]
     Training(String),
-    /// A task of the worker panicked: a bug.
+    /// A worker task panicked, which is a bug.
     #[error("internal error, please report it: {0}")]
     Internal(String),
 }

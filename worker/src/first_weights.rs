@@ -1,13 +1,13 @@
-//! First weights from a file, in the place of those that a model begins with by itself.
+//! Replaces a model's own initial weights with weights from a file.
 
 use proto::model::{FirstModel, Tensors};
 use std::collections::BTreeMap;
 use training::Opened;
 
-/// Replaces a model's first values by those of a file, tensor by tensor.
+/// Overwrites a model's initial values with those from a file, matching tensors by name.
 ///
 /// # Errors
-/// Names the first tensor that the file lacks or has in another shape.
+/// Names the first tensor that is missing from the file or has a different shape.
 pub(crate) fn begin_with(first: &FirstModel, opened: &mut Opened) -> Result<(), String> {
     let given = places(&first.parts.tensors, &first.weights);
     fill(&opened.tensors, &given, &mut opened.initial)?;
@@ -34,12 +34,12 @@ fn fill(tensors: &[(String, Vec<u64>)], given: &Given<'_>, to: &mut [f32]) -> Re
         rest = after;
         let missing = || {
             format!(
-                "tensor `{name}` of this peer's model is missing in the first weights; save them from the same model"
+                "tensor `{name}` of this peer's model is missing in the initial weights; save them from the same model"
             )
         };
         let (theirs, values) = given.get(name.as_str()).ok_or_else(missing)?;
         if theirs != shape {
-            return Err(format!("tensor `{name}` is {theirs:?} in the first weights, but {shape:?} here"));
+            return Err(format!("tensor `{name}` is {theirs:?} in the initial weights, but {shape:?} here"));
         }
         place.copy_from_slice(values);
     }
@@ -62,7 +62,7 @@ mod tests {
         begin_with(&first, &mut ours).unwrap();
         assert_eq!(ours.initial, [1.0, 2.0, 3.0]);
         for (tensors, want) in [
-            (vec![tensor("a", 1), tensor("b", 2)], "`a` is [2] in the first weights"),
+            (vec![tensor("a", 1), tensor("b", 2)], "`a` is [2] in the initial weights"),
             (vec![tensor("c", 3)], "`c`"),
         ] {
             let error = begin_with(&first, &mut opened(tensors)).unwrap_err();

@@ -1,9 +1,11 @@
-//! The privacy ledgers of a worker that adds noise itself: a file of lines for each data set, in its state
-//! directory. A line is durable before anything that it pays for leaves the machine, and nothing but the
-//! word of whoever runs the worker makes it count anew.
+//! Privacy ledgers of a worker that adds noise itself, stored as one JSON Lines file per data set in the
+//! state directory.
 //!
-//! A line names the release by its digest: the same bytes, sent again after whatever crash, cost nothing; a
-//! release that had to be made again with other noise costs again.
+//! An entry is durable before the release that it covers leaves the machine. Only the site owner can reset a
+//! ledger.
+//!
+//! Each entry identifies its release by digest. Resending the same bytes after a crash costs nothing, but a
+//! release that is recomputed with new noise is charged again.
 
 use privacy::{Adjacency, Entry, Event, Gate, Journal, JournalError, Ledger, Unit, accountants::report};
 use std::{
@@ -16,59 +18,59 @@ use std::{
 /// The directory of ledgers within the state directory.
 const FOLDER: &str = "ledger";
 const ENDING: &str = "jsonl";
-/// δ at which `starling privacy ledger show` reports unless it is given another.
+/// Default δ of `starling privacy ledger show`.
 const SHOWN_DELTA: f64 = 1e-5;
 
-/// Why a ledger cannot be used.
+/// Error in reading or charging a privacy ledger.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerFault {
-    /// The file system said so.
+    /// An I/O operation failed.
     #[error("privacy ledger {}: {error}", path.display())]
     Io {
-        /// The file.
+        /// Path of the ledger file.
         path: PathBuf,
-        /// Why.
+        /// Underlying error.
         error: io::Error,
     },
-    /// The ledger was changed by something else than this program.
+    /// The ledger file is corrupt or was edited.
     #[error(
         "privacy ledger {} is damaged: {error}; put the right file back: what was released cannot be known without it",
         path.display()
     )]
     Damaged {
-        /// The file.
+        /// Path of the ledger file.
         path: PathBuf,
         /// Problem with the file.
         error: JournalError,
     },
-    /// The ledger has no room for the release.
+    /// The ledger cannot accept the release, usually because it would exceed the budget.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Cost of one round of a run.
+/// The privacy cost of one round of a run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Payment {
-    /// The data set.
+    /// Name of the data set whose ledger is charged.
     pub dataset: String,
-    /// The run.
+    /// Run id.
     pub run: String,
-    /// The round, from 1.
+    /// Round number, starting at 1.
     pub round: u64,
-    /// Unit whose privacy is paid for.
+    /// Unit of privacy: a record or a client.
     pub unit: Unit,
-    /// Against what.
+    /// Adjacency relation that defines neighbouring data sets.
     pub adjacency: Adjacency,
-    /// Release that is paid for.
+    /// The mechanism and sampling of the release.
     pub event: Event,
-    /// Every watch over the budget: the run's, and that of whoever runs the worker.
+    /// All budget limits that apply, from the run file and from the site owner.
     pub gates: Vec<Gate>,
 }
 
 #[derive(Debug)]
 struct LedgerFile {
     journal: Journal,
-    /// Bytes of the lines that are complete.
+    /// Total length in bytes of the complete lines.
     length: u64,
 }
 
@@ -80,10 +82,11 @@ pub struct Ledgers {
 }
 
 impl Ledgers {
-    /// Reads those of a state directory. To write, hold the directory's lock (`client_state::States`).
+    /// Loads the ledgers in a state directory. Writing requires the directory's lock
+    /// (`client_state::States`).
     ///
     /// # Errors
-    /// If a file cannot be read or is damaged.
+    /// Fails if a file is unreadable or corrupt.
     pub fn open(state_dir: &Path) -> Result<Self, LedgerFault> {
         let folder = state_dir.join(FOLDER);
         let fail = |error| LedgerFault::Io { path: folder.clone(), error };
@@ -105,17 +108,17 @@ impl Ledgers {
         Ok(Self { folder, by_dataset })
     }
 
-    /// All journals, by the names of the data sets.
+    /// Returns all journals, ordered by data set name.
     pub fn journals(&self) -> impl Iterator<Item = &Journal> {
         self.by_dataset.values().map(|stored| &stored.journal)
     }
 
-    /// The journal of that name, if anything was ever charged to it.
+    /// Returns a data set's journal, if anything was ever charged to it.
     pub fn journal(&self, dataset: &str) -> Option<&Journal> {
         self.by_dataset.get(dataset).map(|stored| &stored.journal)
     }
 
-    /// Whether the release with this digest was charged since the last reset.
+    /// Returns whether the release with this digest was charged since the last reset.
     pub(crate) fn is_paid(&self, payment: &Payment, digest: &str) -> bool {
         let is_same = |entry: &Entry| {
             matches!(entry, Entry::Released { run, round, digest: Some(known), .. }
@@ -129,10 +132,11 @@ impl Ledgers {
         &self.folder
     }
 
-    /// Charges to `to` what runs have spent in `from` since its last reset. A release is copied once, ever.
+    /// Copies to `to` the releases that runs charged to `from` since its last reset. Each release is copied
+    /// at most once.
     ///
     /// # Errors
-    /// If the two ledgers count different guarantees, or the disk does not take the lines.
+    /// Fails if the ledgers differ in unit or adjacency, or the entries cannot be written.
     pub(crate) fn carry_over(&mut self, from: &str, to: &str) -> Result<(), LedgerFault> {
         let Some(source) = self.journal(from) else { return Ok(()) };
         let (unit, adjacency) = (source.ledger().unit(), source.ledger().adjacency());
@@ -140,7 +144,7 @@ impl Ledgers {
         let mut copied = false;
         for entry in since_reset(source) {
             let Entry::Released { run, round, event, digest: Some(digest) } = entry else { continue };
-            // `starling privacy release` is the owner's own command, and charges the ledger that the owner names.
+            // Skip releases from `starling privacy release`, because the owner chose their ledger.
             if from_owner(event) || journal.entries().contains(entry) {
                 continue;
             }
@@ -158,7 +162,8 @@ impl Ledgers {
         if copied { self.append(journal, length, &text) } else { Ok(()) }
     }
 
-    /// A copy of a journal to append to, the text that must precede new lines, and the length of its file.
+    /// Returns a copy of a journal to append to, the header to write first if it is new, and the length of
+    /// its file.
     fn continued(&self, dataset: &str, unit: Unit, adjacency: Adjacency) -> (Journal, String, u64) {
         if let Some(stored) = self.by_dataset.get(dataset) {
             return (stored.journal.clone(), String::new(), stored.length);
@@ -168,10 +173,10 @@ impl Ledgers {
         (journal, text, 0)
     }
 
-    /// Whether the release may happen.
+    /// Checks that a release fits the budget.
     ///
     /// # Errors
-    /// [`LedgerFault::Refused`] with what it would cost and how many more would fit.
+    /// Returns [`LedgerFault::Refused`] with the release's cost and how many more would fit.
     pub fn admit(&self, payment: &Payment) -> Result<(), LedgerFault> {
         let Payment { dataset, unit, adjacency, event, gates, .. } = payment;
         let journal = self.by_dataset.get(dataset).map(|stored| &stored.journal);
@@ -190,10 +195,10 @@ impl Ledgers {
         Ok(())
     }
 
-    /// Pays for a release of these bytes, durably, unless it was paid for.
+    /// Durably charges the release with this digest, unless it was already charged.
     ///
     /// # Errors
-    /// If there is no room for it, or the disk does not take the line; then it must not leave.
+    /// Fails if the budget is insufficient or the entry cannot be written. The release must then not be sent.
     pub fn pay(&mut self, payment: &Payment, digest: &str) -> Result<(), LedgerFault> {
         let Payment { dataset, run, round, unit, adjacency, event, .. } = payment;
         let (mut journal, mut text, length) = self.continued(dataset, *unit, *adjacency);
@@ -206,10 +211,10 @@ impl Ledgers {
         self.append(journal, length, &text)
     }
 
-    /// Counts anew from here on; the lines before stay. `None`: there is no ledger of that name.
+    /// Resets a ledger's total while keeping its earlier entries. Returns `None` if there is no such ledger.
     ///
     /// # Errors
-    /// If the disk does not take the line; then nothing was changed.
+    /// Fails if the entry cannot be written, in which case nothing changes.
     pub fn reset(&mut self, dataset: &str, reason: &str) -> Result<Option<&Journal>, LedgerFault> {
         let Some(stored) = self.by_dataset.get(dataset) else { return Ok(None) };
         let mut journal = stored.journal.clone();
@@ -219,7 +224,7 @@ impl Ledgers {
         Ok(self.by_dataset.get(dataset).map(|stored| &stored.journal))
     }
 
-    /// Writes behind the complete lines: what a crash left half written is cut off.
+    /// Appends after the last complete line, truncating any partial line left by a crash.
     fn append(&mut self, journal: Journal, length: u64, text: &str) -> Result<(), LedgerFault> {
         let dataset = journal.dataset().to_owned();
         let path = self.folder.join(format!("{dataset}.{ENDING}"));
@@ -242,7 +247,7 @@ impl Ledgers {
     }
 }
 
-/// The amount in a ledger at `delta`, as `starling privacy ledger show` computes and prints it.
+/// Describes a ledger's spending at `delta`, as `starling privacy ledger show` computes and prints it.
 pub(crate) fn describe_spent(dataset: &str, ledger: &Ledger, delta: f64) -> String {
     let at = |delta: f64| format!("ε = {:.6} at δ = {delta:e}", report::epsilon(ledger, delta, 1).epsilon);
     let is_shown = delta == SHOWN_DELTA || ledger.events().is_empty();
@@ -254,12 +259,13 @@ fn since_reset(journal: &Journal) -> &[Entry] {
     journal.entries().rsplit(|entry| matches!(entry, Entry::Reset { .. })).next().unwrap_or_default()
 }
 
-/// Whether an event is of the kind that only `starling privacy release` records.
+/// Returns whether an event is of the kind that only `starling privacy release` records.
 fn from_owner(event: &Event) -> bool {
     matches!(event.mechanism, privacy::Mechanism::DiscreteGaussian { .. })
 }
 
-/// A ledger; `None`: not even its first line is complete, so that nothing was paid by it.
+/// Reads a ledger file. Returns `None` if even its first line is incomplete, which means that nothing was
+/// charged.
 fn read(path: &Path) -> Result<Option<LedgerFile>, LedgerFault> {
     let text = fs::read_to_string(path).map_err(|error| LedgerFault::Io { path: path.to_owned(), error })?;
     let Some(end) = text.rfind('\n') else { return Ok(None) };
@@ -322,7 +328,7 @@ mod tests {
         assert!((2..20).contains(&paid), "{paid}");
         assert!(refused.contains("`digits` holds ε = 1.") && refused.contains("above"), "{refused}");
         assert!(ledgers.admit(&payment(99, 2.0)).is_err() && ledgers.admit(&payment(99, 3.0)).is_ok());
-        // An upload that was paid for may be sent again.
+        // An upload that was already charged may be resent.
         ledgers.pay(&payment(paid, 2.0), &(paid - 1).to_string()).unwrap();
         assert_eq!(ledgers.reset("digits", "new records").unwrap().unwrap().resets(), 1);
         assert!(ledgers.reset("mnist", "x").unwrap().is_none());

@@ -1,9 +1,16 @@
-//! The worker: the session machine, transfers and durable client state around the local run of [`training`].
+//! The worker: a session state machine, transfers and durable client state around the local training in
+//! [`training`].
 //!
-//! Reading order: [`session`] (pure: what to do when), [`admission`], [`budget`] and [`disclosures`] (what may leave the
-//! site, and what has), [`client_state`] (what survives a round),
-//! [`transfer`] (vectors over the wire), [`secure`] (keys and votes of secure aggregation), [`driver`] (sockets, clocks
-//! and threads around them), [`peer`] (the same local run without a coordinator).
+//! Suggested reading order:
+//!
+//! 1. [`session`]: the pure state machine that decides what to do and when.
+//! 2. [`admission`], [`budget`] and [`disclosures`]: the controls on what may leave the site, and the record
+//!    of what did.
+//! 3. [`client_state`]: state that persists between rounds.
+//! 4. [`transfer`]: vector downloads and uploads.
+//! 5. [`secure`]: keys and votes for secure aggregation.
+//! 6. [`driver`]: the sockets, timers and threads that run all of these.
+//! 7. [`peer`]: decentralised training without a coordinator.
 
 pub mod access;
 pub mod admission;
@@ -36,5 +43,5 @@ pub use driver::{run, run_on, run_with_engine, run_with_model};
 pub use error::WorkerError;
 pub use trainers::{Parent, Trainers};
 pub use training::{Train, objective};
-// Earlier places of these crates.
+// Re-exported under their former paths, for compatibility.
 pub use {data, engine, training as trainer};

@@ -1,8 +1,8 @@
-//! `policy.memory`: the number of bytes that a job may need.
+//! Parses `policy.memory`, the memory limit for a job.
 
 use rustix::process::{Resource, getrlimit};
 
-/// Units of a size, in lower case, and their bytes.
+/// Size units in lower case, with their values in bytes.
 const UNITS: [(&str, f64); 9] = [
     ("b", 1.0),
     ("kb", 1e3),

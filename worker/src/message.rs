@@ -1,8 +1,7 @@
-//! Messages of the coordinator, as values that cannot be malformed.
+//! Parses the coordinator's protobuf messages into validated types, and builds the worker's messages.
 //!
-//! Converted once, here. A message of an unknown kind is ignored (a newer coordinator may send it);
-//! an order that this worker does not understand is declined with the reason, since silence would
-//! leave the round waiting for its deadline.
+//! A message of an unknown kind is ignored, because a newer coordinator may send it. An assignment that
+//! cannot be parsed is declined with the reason, so that the round does not wait for its deadline.
 
 use crate::client_state::Pending;
 use algorithms::{
@@ -20,7 +19,7 @@ use proto::{
 use std::{sync::Arc, time::Duration};
 use training::{Judged, Measured, Scores, TrainError};
 
-/// Why a worker declines after such an error; `None`: the coordinator cancelled, and is told nothing.
+/// Maps a training error to a decline reason. Returns `None` for a cancellation, which is not reported.
 pub fn decline_reason(error: &TrainError) -> Option<DeclineReason> {
     match error {
         TrainError::Data(_) | TrainError::Source { .. } => Some(DeclineReason::Data),
@@ -30,26 +29,26 @@ pub fn decline_reason(error: &TrainError) -> Option<DeclineReason> {
     }
 }
 
-/// A message of the coordinator.
+/// A validated message from the coordinator.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
     /// The worker is accepted.
     Welcome {
-        /// Version that both sides speak from now on.
+        /// Protocol version for the rest of the session.
         version: u32,
-        /// A heartbeat is due so often; zero: not said.
+        /// Heartbeat interval, or zero if unspecified.
         heartbeat: Duration,
-        /// A peer that was silent for so long is dead; zero: not said.
+        /// Silence after which the other side counts as dead, or zero if unspecified.
         silence: Duration,
     },
-    /// The worker is not accepted.
+    /// The worker is rejected.
     Refusal {
-        /// Why.
+        /// Reason for the rejection.
         code: ErrorCode,
-        /// Explanation for people.
+        /// Human-readable explanation.
         detail: String,
     },
-    /// A sign of life.
+    /// A heartbeat from the coordinator.
     Heartbeat,
     /// Answer whether this site takes part in a run.
     Offer(Box<RunOffer>),
@@ -57,117 +56,119 @@ pub enum Command {
     Assign(Box<Assignment>),
     /// Evaluate a model on held-out data.
     Evaluate(Box<Evaluation>),
-    /// Make a run's model and send its first weights.
+    /// Send the run's initial weights or a description of the data.
     Open(Box<Opening>),
     /// A round was committed.
     Closed {
-        /// The run.
+        /// Run id.
         run: RunId,
         /// The committed round.
         round: u64,
-        /// Whether this worker's update was counted.
+        /// Whether this worker's update was aggregated.
         included: bool,
     },
     /// Stop working on a run.
     Abandon {
-        /// The run.
+        /// Run id.
         run: RunId,
-        /// The round up to which work is void.
+        /// Work up to this round is cancelled.
         round: u64,
-        /// Why.
+        /// Reason for abandoning the work.
         reason: v1::AbandonReason,
     },
     /// Take a step of secure aggregation.
     Secure(SecureRequest),
     /// Text for the worker's operator.
     Notice(String),
-    /// An order that this worker cannot understand: it is declined.
+    /// A job that this worker cannot use and must decline.
     Unusable {
-        /// The run.
+        /// Run id.
         run: RunId,
-        /// The round.
+        /// Round number.
         round: u64,
-        /// Problem with the order, and what was expected.
+        /// The problem with the job, and what was expected.
         detail: String,
     },
 }
 
-/// The question whether this site takes part in a run.
+/// An invitation for this site to take part in a run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RunOffer {
-    /// The run.
+    /// Run id.
     pub run: RunId,
     /// The run's specification, or why this worker cannot read it.
     pub spec: Result<RunSpec, String>,
     /// The submitter's signature, not yet verified.
     pub signature: Option<v1::RunSignature>,
-    /// Version of the offer, which answers repeat.
+    /// Version of the offer, which each answer echoes.
     pub version: u64,
 }
 
-/// A step of secure aggregation that is asked for.
+/// A request for one step of secure aggregation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SecureRequest {
-    /// The run.
+    /// Run id.
     pub run: RunId,
-    /// The round; 0 for an introduction.
+    /// Round number, or 0 for the key exchange.
     pub round: u64,
-    /// The step.
+    /// The requested step.
     pub step: SecureStep,
 }
 
-/// Steps of secure aggregation, as the coordinator asks for them. What is in them is for [`crate::secure`] to judge.
+/// A step of secure aggregation. [`crate::secure`] validates its contents.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SecureStep {
-    /// Introduce yourself.
+    /// Send this worker's public keys for the run.
     Introduce,
-    /// Members of the round.
+    /// Accept the round's masking group.
     Mask(v1::Mask),
     /// Vote for a set of updates.
     Close(v1::Close),
-    /// Give the shares for it.
+    /// Reveal the secret shares that unmask the sum of the agreed updates.
     Open(v1::Open),
 }
 
-/// A vector that is to be fetched.
+/// A reference to a vector that can be downloaded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Wanted {
-    /// Name of the vector among the server's.
+    /// Name of the vector in the server's state.
     pub name: String,
     /// Digest of its content.
     pub digest: Digest,
-    /// Number of elements, as announced: decides no allocation before it is checked.
+    /// Announced number of elements. It must be validated before it sizes an allocation.
     pub length: u64,
 }
 
-/// Train one round.
+/// A request to train one round.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Assignment {
-    /// The run.
+    /// Run id.
     pub run: RunId,
-    /// The round.
+    /// Round number.
     pub round: u64,
-    /// Run file: model, data, and how they are trained.
+    /// Run specification: the model, the data and the training settings.
     pub spec: Arc<RunSpec>,
     /// Learning rate of this round.
     pub lr: f32,
-    /// The last round of the run in which an update of this worker was counted.
+    /// Last round of the run in which this worker's update was aggregated.
     pub committed: Option<u64>,
     /// The model and the algorithm's other vectors.
     pub vectors: Vec<Wanted>,
-    /// Largest norm of all that is uploaded together, in a run that promises privacy.
+    /// Joint clipping norm of the upload, in runs where the coordinator adds the noise.
     pub clip_norm: Option<ClipNorm>,
-    /// Whether the client state that this worker keeps of the run is void: all begin with an empty one.
+    /// Whether all workers must discard their client state for this run and start from an empty one.
     pub begins_anew: bool,
     /// Time until the round's deadline.
     pub remaining: Duration,
-    /// Digest of all that the members of a secure round are told alike; `None`: the run has no secure aggregation.
+    /// Digest of the parameters that all members of a secure round must share. `None` without secure
+    /// aggregation.
     pub task: Option<masks::Digest>,
 }
 
 impl Assignment {
-    /// Names everything that the upload is a function of: equal bases, equal bytes. A pending upload
-    /// of the same round but another basis belongs to a coordinator that was set back.
+    /// Returns a digest of all inputs that the upload depends on. Equal digests mean equal uploads.
+    ///
+    /// If a pending upload has the same round but another basis, the coordinator was rolled back.
     pub fn basis(&self) -> Digest {
         let mut text = format!("{}\n{}\n{:08x}\n", self.run, self.round, self.lr.to_bits());
         text.push_str(&self.spec.to_json());
@@ -183,48 +184,48 @@ impl Assignment {
         Digest::of(text.as_bytes())
     }
 
-    /// Whether `other` orders the same work: the remaining time and what is known to be committed
-    /// may differ.
+    /// Returns whether `other` requests the same work. The remaining time and the last committed round may
+    /// differ.
     pub fn same_work(&self, other: &Self) -> bool {
         self.run == other.run && self.round == other.round && self.basis() == other.basis()
     }
 }
 
-/// Evaluate a committed model.
+/// A request to evaluate a committed model.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Evaluation {
-    /// The run.
+    /// Run id.
     pub run: RunId,
     /// The committed round.
     pub round: u64,
-    /// Names model and data.
+    /// Run specification, which names the model and the data.
     pub spec: Arc<RunSpec>,
-    /// The model.
+    /// The model to evaluate.
     pub model: Wanted,
-    /// Shorter vector from which the algorithm makes the model, if there is one.
+    /// A compressed form from which the algorithm can reconstruct the model, if there is one.
     pub packed: Option<Wanted>,
-    /// Buffers that its forward pass has moved, if it has such.
+    /// The model's buffers, such as BatchNorm statistics, if it has any.
     pub buffers: Option<Wanted>,
 }
 
-/// Make the model that a run begins with.
+/// A request before a run's first round, for its initial weights or a description of the data.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Opening {
-    /// The run.
+    /// Run id.
     pub run: RunId,
-    /// Names the model.
+    /// Run specification, which names the model and the data.
     pub spec: Arc<RunSpec>,
 }
 
-/// A message that is no valid message and cannot be answered either.
+/// A malformed message that cannot be answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("malformed {what} of the coordinator: {problem}")]
+#[error("malformed {what} from the coordinator: {problem}")]
 pub struct MessageError {
     what: &'static str,
     problem: String,
 }
 
-/// Reads a message; `None` if this version does not know its kind.
+/// Parses a coordinator message. Returns `None` if this version does not know its kind.
 pub fn read(message: v1::CoordinatorMessage) -> Result<Option<Command>, MessageError> {
     let Some(body) = message.body else { return Ok(None) };
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
@@ -327,7 +328,7 @@ fn evaluation(m: &v1::EvaluationRequest) -> Result<Command, MessageError> {
         .map_err(|problem| MessageError { what: "evaluation request", problem })
 }
 
-/// Makes the wire's report of an evaluation; `by_name`: it may be shown under the worker's name.
+/// Builds the protobuf report of an evaluation. `by_name` allows it to be shown under the worker's name.
 pub fn report(run: &RunId, round: u64, judged: Judged, by_name: bool) -> v1::EvaluationReport {
     let Judged { shared: Measured { scores: shared, metrics }, personal, details } = judged;
     let Details { confusion, parts, scores: ranked } = details.unwrap_or_default();
@@ -366,7 +367,7 @@ pub fn report(run: &RunId, round: u64, judged: Judged, by_name: bool) -> v1::Eva
     }
 }
 
-/// Makes the header of a pending update.
+/// Builds the upload header for a pending update.
 pub fn upload_header(
     run: &RunId,
     worker: &WorkerName,
@@ -389,7 +390,7 @@ pub fn upload_header(
     }
 }
 
-/// Names and lengths of vectors, as the header of an upload lists them.
+/// Lists the names and lengths of vectors for an upload header.
 pub fn vector_shapes(vectors: &Vectors, element: v1::ElementType) -> Vec<v1::VectorShape> {
     let shape = |(name, vector): (&String, &Vector)| v1::VectorShape {
         name: name.clone(),
@@ -402,24 +403,24 @@ pub fn vector_shapes(vectors: &Vectors, element: v1::ElementType) -> Vec<v1::Vec
 /// A message to the coordinator.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Say {
-    /// The first message.
+    /// The first message of a session.
     Hello,
-    /// A sign of life.
+    /// A heartbeat from the worker.
     Heartbeat {
-        /// Counts up from 0 in each session.
+        /// Sequence number, starting at 0 in each session.
         sequence: u64,
     },
     /// The answer to the offer of a run.
     Answer(v1::OfferAnswer),
     /// The worker cannot take part in a round.
     Decline {
-        /// The run.
+        /// Run id.
         run: RunId,
-        /// The round.
+        /// Round number.
         round: u64,
-        /// Why.
+        /// Reason for declining.
         reason: DeclineReason,
-        /// Explanation for people.
+        /// Human-readable explanation.
         detail: String,
     },
 }

@@ -5,29 +5,34 @@ use proto::names::RunId;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, num::NonZeroU64};
 
-/// Name under which a script that gave its model no name offers it. It answers for every name that a run uses.
+/// Name under which a script's unnamed model is offered. It matches every model name in a run.
 pub(crate) const ANY_MODEL: &str = "*";
-/// Ledger of such a model, unless the owner names one.
+/// Ledger name of an unnamed model, unless the owner sets one.
 const UNNAMED_LEDGER: &str = "model";
 
 /// The site owner's limits on runs. Unknown keys are errors.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Policy {
-    /// Whether a run needs the owner's approval.
+    /// Runs that the worker takes part in: `all` (the default), or `approved` to require the owner's
+    /// approval.
     pub runs: AllowedRuns,
-    /// Public keys of which one must have signed the run file; empty: no signature is needed.
+    /// Public keys of trusted submitters. If any are listed, one of them must have signed the run file. Empty
+    /// by default.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub submitters: Vec<String>,
-    /// Fewest distinct records behind an update or a score. Updates with noise added at this worker are exempt.
+    /// Minimum number of distinct records behind an update or a score. Updates with noise added at this
+    /// worker are exempt. Defaults to 5.
     #[serde(alias = "least_examples")]
     pub min_records: u64,
-    /// Memory that a job may need: a size such as `8 GB`, or a percentage of what the process may use.
+    /// Memory limit for a job: a size such as `8 GB`, or a percentage of the memory available to the process.
+    /// Defaults to `80%`.
     pub memory: String,
-    /// Seconds after which a job is stopped and declined; absent: no limit.
+    /// Time limit for a job in seconds, after which it is stopped and declined. No limit by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_seconds: Option<NonZeroU64>,
-    /// Whether this worker may supply a run's initial weights. Data with a budget never do.
+    /// Allows this worker to supply a run's initial weights. Runs on data with a privacy budget never get
+    /// them. Defaults to true.
     #[serde(alias = "first_weights")]
     pub initial_weights: bool,
     /// Limits for custom models, by the name that runs use.
@@ -50,19 +55,19 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Limits of the custom model that serves runs which ask for `name`.
+    /// Returns the limits of the custom model that serves runs which request `name`.
     pub fn model(&self, name: &str) -> Option<&ModelPolicy> {
         self.models.get(name).or_else(|| self.models.get(ANY_MODEL))
     }
 
-    /// Ledger of the custom model that serves runs which ask for `name`.
+    /// Returns the ledger name of the custom model that serves runs which request `name`.
     pub fn ledger_of_model<'a>(&'a self, name: &'a str) -> &'a str {
         let is_unnamed = !self.models.contains_key(name) && self.models.contains_key(ANY_MODEL);
         let default = if is_unnamed || name == ANY_MODEL { UNNAMED_LEDGER } else { name };
         self.model(name).and_then(|model| model.data.as_deref()).unwrap_or(default)
     }
 
-    /// Checks what the types cannot express.
+    /// Validates the constraints that the types do not enforce.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         let wrong =
             |key, value, expected: &str| Err(ConfigError { key, value, expected: expected.to_owned() });
@@ -106,11 +111,12 @@ pub enum AllowedRuns {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ModelPolicy {
-    /// Name of the ledger and the budget that the model's runs are charged to; absent: the model's name. Models that
-    /// train on the same records should name the same one.
+    /// Name of the ledger and budget that the model's runs are charged to. Defaults to the model's name.
+    /// Models that train on the same records should use the same name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<String>,
-    /// Allowed values of each key of `model.options`. Keys that are not listed are refused; absent: any options.
+    /// Allowed values for each key of `model.options`. Unlisted keys are rejected. By default, all options
+    /// are allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub options: Option<BTreeMap<String, Vec<serde_json::Value>>>,
 }

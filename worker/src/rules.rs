@@ -1,38 +1,41 @@
-//! `[rules]`: which algorithms of others a worker runs. Their formulas can do nothing but arithmetic, but they decide
-//! what is sent, and that is for the owner of the data to allow.
+//! The `[rules]` section, which controls the custom algorithms that a worker runs.
+//!
+//! A custom algorithm can only do arithmetic, but it determines what is sent, so the data owner must allow
+//! it.
 
 use algorithms::own::{PeerProgram, Program};
 use proto::{digest::Digest, names::RunId, spec::RunSpec};
 use serde::{Deserialize, Serialize};
 
-/// The section in a worker's file.
+/// The `[rules]` section of a worker's or peer's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Rules {
-    /// Algorithms that somebody wrote for a run (`kind = "own"`).
+    /// Custom algorithms (`kind = "own"`) to allow: `refused` (the default), `allowed`, or a list of digests
+    /// from `starling rule show`.
     pub own: OwnRules,
 }
 
-/// Algorithms that a worker runs although they are not its program's.
+/// The custom algorithms that a worker may run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     untagged,
     expecting = "expected \"refused\", \"allowed\" or a list of digests (`starling rule show` prints them)"
 )]
 pub enum OwnRules {
-    /// None or all.
+    /// Allows either all custom algorithms or none.
     Any(Answer),
     /// Algorithms with one of these digests.
     Listed(Vec<Digest>),
 }
 
-/// One answer to all.
+/// A decision that applies to all custom algorithms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Answer {
-    /// No algorithm of others.
+    /// Runs no custom algorithms.
     Refused,
-    /// Every one: for a cluster of one's own.
+    /// Runs every custom algorithm. Intended for a cluster that you control.
     Allowed,
 }
 
@@ -42,47 +45,47 @@ impl Default for OwnRules {
     }
 }
 
-/// The digest by which an owner allows an algorithm, with whatever values its keys have.
+/// Returns the digest by which an owner allows an algorithm. It does not depend on the hyperparameter values.
 pub fn digest(program: &Program) -> Digest {
     Digest::of(program.canonical().as_bytes())
 }
 
-/// Digest of an algorithm of peers.
+/// Returns the digest of a decentralised custom algorithm.
 pub fn peer_digest(program: &PeerProgram) -> Digest {
     Digest::of(program.canonical().as_bytes())
 }
 
-/// Why a worker or a peer does not run an algorithm that somebody wrote for a run.
+/// Reason why a worker or peer refuses a custom algorithm.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RuleRefusal {
-    /// The run names an algorithm of its own, and brings none that can be read.
+    /// The run's custom algorithm is missing or cannot be parsed.
     #[error("the run's algorithm cannot be read")]
     Unreadable,
-    /// The owner of a peer has not allowed it.
+    /// The peer's owner has not allowed the algorithm.
     #[error(
         "this peer runs {allowed}; `starling rule show` with the run file prints this one, `starling rule allow \
          {digest} --config peer.toml` allows it"
     )]
     Peer {
-        /// Algorithms that the owner allows, in words.
+        /// Description of the algorithms that the owner allows.
         allowed: &'static str,
         /// The algorithm's digest.
         digest: Digest,
     },
-    /// The owner of a worker has not allowed it.
+    /// The worker's owner has not allowed the algorithm.
     #[error(
         "this worker runs {allowed}; `starling rule show --run {run}` prints this one, `starling rule allow {digest} \
          --config worker.toml` allows it, from the worker's next start"
     )]
     Worker {
-        /// Algorithms that the owner allows, in words.
+        /// Description of the algorithms that the owner allows.
         allowed: &'static str,
         /// The algorithm's digest.
         digest: Digest,
-        /// The run.
+        /// Run id.
         run: RunId,
     },
-    /// The owner of a worker allows every algorithm, which is not enough where updates are summed unseen.
+    /// The owner allows all algorithms, but secure aggregation requires each one to be listed explicitly.
     #[error(
         "with [secure] this worker runs only algorithms that its owner has listed, since formulas can leave one \
          update alone in a sum; `starling rule show --run {run}` prints this one, `own = [\"{digest}\"]` under \
@@ -91,13 +94,13 @@ pub enum RuleRefusal {
     Unlisted {
         /// The algorithm's digest.
         digest: Digest,
-        /// The run.
+        /// Run id.
         run: RunId,
     },
 }
 
 impl OwnRules {
-    /// Algorithms that the owner allows, in words.
+    /// Describes the allowed algorithms for an error message.
     fn allowed(&self) -> &'static str {
         match self {
             Self::Any(Answer::Allowed) => "every algorithm",
@@ -108,7 +111,7 @@ impl OwnRules {
 }
 
 impl Rules {
-    /// Refuses a run of peers whose algorithm the owner has not allowed.
+    /// Rejects a decentralised run whose algorithm the owner has not allowed.
     ///
     /// # Errors
     /// Names the commands that print the algorithm and allow it.

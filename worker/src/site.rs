@@ -1,4 +1,5 @@
-//! Values that follow from a worker's configuration: the policy in force, and the ledger that a run is charged to.
+//! Settings derived from a worker's configuration: the effective policy and the ledger that a run is charged
+//! to.
 
 use crate::{
     Config, ConfigError,
@@ -8,8 +9,8 @@ use spec::RunSpec;
 use std::collections::BTreeSet;
 
 impl Config {
-    /// The policy in force. Without `[policy]` that is the default one, which has no minimum number of records unless
-    /// `describes_data` is false.
+    /// Returns the effective policy. Without a `[policy]` section this is the default policy, with no minimum
+    /// number of records unless `describes_data` is false.
     pub fn effective_policy(&self) -> Policy {
         let without_section = || {
             let min_records = if self.describes_data { 1 } else { Policy::default().min_records };
@@ -18,29 +19,29 @@ impl Config {
         self.policy.clone().unwrap_or_else(without_section)
     }
 
-    /// Whether a failure that may depend on the data leaves this site as one fixed sentence.
+    /// Returns whether failures that may depend on the data are reported with one fixed message.
     pub fn hides_failures(&self) -> bool {
         !self.budgets.is_empty() || self.secure.is_some() || !self.describes_data
     }
 
-    /// Name of the ledger that a run is charged to. A run cannot choose a new one: a built-in model reads the data set
-    /// that it names, and a custom model has the ledger that the owner gave it.
+    /// Returns the name of the ledger that a run is charged to. A run cannot choose a new ledger: a built-in
+    /// model uses that of its data set, and a custom model uses the one that the owner assigned.
     pub fn ledger_name(&self, spec: &RunSpec) -> String {
         let Some(model) = spec.external() else { return spec.data.name.clone() };
         let policy = self.effective_policy();
         let own = policy.ledger_of_model(&model.name);
         let is_named = policy.model(&model.name).is_some_and(|model| model.data.is_some());
-        // A run may still put a model without a budget under the budget of a data set that it says it reads.
+        // If a custom model has no budget and the run names a data set with one, charge that data set.
         let reads_budgeted = self.budgets.contains_key(&spec.data.name) && !self.budgets.contains_key(own);
         if reads_budgeted && !is_named { spec.data.name.clone() } else { own.to_owned() }
     }
 
-    /// Name of a run's ledger, if it has a budget.
+    /// Returns the name of a run's ledger, if the ledger has a budget.
     pub fn budgeted_ledger(&self, spec: &RunSpec) -> Option<String> {
         Some(self.ledger_name(spec)).filter(|name| self.budgets.contains_key(name))
     }
 
-    /// Names of all ledgers that this configuration can charge.
+    /// Returns the names of all ledgers that this configuration can charge.
     pub fn ledger_names(&self) -> BTreeSet<String> {
         let policy = self.effective_policy();
         let models = self.models.keys().chain(policy.models.keys());
@@ -48,11 +49,11 @@ impl Config {
         self.datasets.keys().cloned().chain(of_models).collect()
     }
 
-    /// Binds `[budgets]` and `[policy.model]` to the custom models that the worker really offers, which include that
-    /// of a script that started it. A model without a name (`*`) gets the one entry that names nothing else.
+    /// Binds `[budgets]` and `[policy.model]` to the custom models that the worker offers, including that of
+    /// a parent script. An unnamed model (`*`) gets the one entry that matches nothing else.
     ///
     /// # Errors
-    /// If an entry would apply to nothing, since a misspelt name must not leave data unprotected.
+    /// Fails if an entry matches nothing, because a misspelt name must not leave data unprotected.
     pub fn bind_models(mut self, offered: &[String]) -> Result<Self, ConfigError> {
         let mut policy = self.effective_policy();
         let has_unnamed = offered.iter().any(|name| name == ANY_MODEL);
@@ -84,7 +85,7 @@ impl Config {
         }
     }
 
-    /// The first budget that no run would be charged to.
+    /// Returns the first budget that no run would be charged to.
     fn unbound_budget(&self) -> Option<String> {
         let ledgers = self.ledger_names();
         self.budgets.keys().find(|name| !ledgers.contains(*name)).cloned()

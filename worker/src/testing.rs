@@ -1,5 +1,5 @@
-//! A coordinator in a few lines, on a real socket: what the tests of transfers and jobs talk to. It
-//! can cut streams, keeps what it was sent and counts what it was asked.
+//! A mock coordinator on a real socket, for tests of transfers and jobs. It records all requests and can
+//! interrupt streams.
 
 use algorithms::Vector;
 use proto::{
@@ -27,38 +27,38 @@ use tokio_stream::{
 };
 use tonic::{Request, Response, Status, Streaming, transport::Server};
 
-/// Nothing in these tests takes so long.
+/// Timeout for every wait in these tests.
 const LATE: Duration = Duration::from_secs(20);
 
 type Said<T> = Result<T, Status>;
 type Replies<T> = Result<Response<ReceiverStream<Said<T>>>, Status>;
 
-/// Knowledge of the coordinator, and what it has seen.
+/// The mock's scripted behaviour and its record of requests.
 #[derive(Debug, Default)]
 pub(crate) struct MockState {
     /// Vectors that can be fetched.
     pub(crate) vectors: BTreeMap<Digest, Vector>,
-    /// Every fetch: digest and offset.
+    /// Digest and offset of every fetch.
     pub(crate) fetches: Vec<(Digest, u64)>,
-    /// The next fetches are cut after so many chunks.
+    /// Numbers of chunks after which the next fetches are interrupted.
     pub(crate) cut_fetch: VecDeque<usize>,
     /// Every header that was offered.
     pub(crate) offers: Vec<v1::UploadHeader>,
-    /// Headers on which a verdict was given.
+    /// Headers of the uploads that received a verdict.
     pub(crate) judged: Vec<v1::UploadHeader>,
-    /// Payloads by digest, as far as they have arrived.
+    /// Bytes received so far for each payload, by digest.
     pub(crate) payloads: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Offsets at which payloads were asked for.
+    /// Offsets from which payloads were requested.
     pub(crate) asked: Vec<u64>,
-    /// The next uploads are cut after so many chunks.
+    /// Numbers of chunks after which the next uploads are interrupted.
     pub(crate) cut_upload: VecDeque<usize>,
-    /// Verdicts on the next whole payloads; then `applied`.
+    /// Verdicts for the next complete payloads. Later ones are accepted.
     pub(crate) verdicts: VecDeque<v1::UploadVerdict>,
-    /// The next greetings are refused.
+    /// Error codes with which to reject the next handshakes.
     pub(crate) refusals: VecDeque<v1::ErrorCode>,
 }
 
-/// The coordinator; stops when dropped.
+/// The mock coordinator, which stops when dropped.
 pub(crate) struct Coordinator {
     pub(crate) address: String,
     state: Arc<Mutex<MockState>>,
@@ -94,19 +94,19 @@ impl Coordinator {
         self.state.lock().unwrap()
     }
 
-    /// Offers a vector.
+    /// Makes a vector available for download.
     pub(crate) fn hold(&self, vector: &Vector) -> v1::VectorRef {
         let digest = Digest::of_vector(vector);
         self.state().vectors.insert(digest, Arc::clone(vector));
         v1::VectorRef { name: "w".into(), digest: digest.0.to_vec(), length: vector.len() as u64 }
     }
 
-    /// The next session that was greeted.
+    /// Waits for the next session to complete its handshake.
     pub(crate) async fn session(&mut self) -> Conversation {
         timeout(LATE, self.sessions.recv()).await.expect("no worker connected").unwrap()
     }
 
-    /// Waits until something was seen.
+    /// Waits until `holds` is true of the recorded state.
     pub(crate) async fn until(&self, what: &str, holds: impl Fn(&MockState) -> bool) {
         let polling = async {
             while !holds(&self.state()) {
@@ -133,7 +133,7 @@ impl Conversation {
         self.orders.send(Err(Status::unavailable("cut"))).await.unwrap();
     }
 
-    /// The next progress report, if one comes within `wait`.
+    /// Returns the next progress report, if one arrives within `wait`.
     pub(crate) async fn progress(&mut self, wait: Duration) -> Option<v1::Progress> {
         let next = async {
             loop {
@@ -145,7 +145,7 @@ impl Conversation {
         timeout(wait, next).await.ok()
     }
 
-    /// The next message that is no sign of life.
+    /// Returns the next message that is not a heartbeat or a progress report.
     pub(crate) async fn hear(&mut self) -> Body {
         loop {
             match timeout(LATE, self.heard.recv()).await.expect("the worker says nothing").unwrap() {

@@ -1,5 +1,6 @@
-//! A client's round, from what it received to what it sends: the one function that daemon, simulator and tests call,
-//! so that all send the same bytes.
+//! Runs one client's round, from the received model to the upload.
+//!
+//! The worker daemon, the simulator and the tests all call this code, so they produce identical bytes.
 
 use super::{
     LocalNoise, LocalResult, Outgoing, ShareMaker, TrainError, UploadProtection,
@@ -12,30 +13,30 @@ use privacy::{ClipNorm, sampler::ReleaseKey};
 use spec::RunSpec;
 use std::sync::Arc;
 
-/// Protection of an upload in one round.
+/// Privacy settings for the upload of one round.
 #[derive(Debug, Clone, Copy)]
 pub struct UploadPrivacy<'a> {
-    /// Maker of this client's share of the noise, where clients add the noise together.
+    /// Generator of this client's noise share, in runs with distributed noise.
     pub maker: Option<&'a ShareMaker>,
-    /// Plan and secret, where each client adds noise of its own.
+    /// Noise plan and secret key, in runs where each client adds its own noise.
     pub private: Option<&'a LocalNoise>,
-    /// Norm to which the upload is clipped, where the coordinator adds the noise.
+    /// Clipping norm of the upload, in runs where the coordinator adds the noise.
     pub clip_norm: Option<ClipNorm>,
-    /// Lengths of the model's layers, if they are clipped apart; otherwise none.
+    /// Lengths of the model's layers for per-layer clipping. Empty otherwise.
     pub layers: &'a [usize],
-    /// Secret of this upload alone.
+    /// Secret key that is used only for this upload.
     pub key: &'a ReleaseKey,
-    /// The round.
+    /// Round number.
     pub round: u64,
 }
 
 impl<'a> UploadPrivacy<'a> {
-    /// No protection, for a run that promises nothing.
+    /// Returns the settings for a run without differential privacy.
     pub fn none(key: &'a ReleaseKey, round: u64) -> Self {
         Self { maker: None, private: None, clip_norm: None, layers: &[], key, round }
     }
 
-    /// Clipping and noise that the upload gets before it leaves.
+    /// Returns the clipping and noise to apply before the upload is sent.
     pub fn protection(&self) -> UploadProtection<'a> {
         match (self.maker, self.private, self.clip_norm) {
             (Some(maker), ..) => UploadProtection::Shared { maker, key: self.key, round: self.round },
@@ -45,7 +46,8 @@ impl<'a> UploadPrivacy<'a> {
         }
     }
 
-    /// Whether everything about the local run may be told.
+    /// Returns whether the run has no privacy guarantee, so that all statistics of the local run may be
+    /// reported.
     pub fn promises_nothing(&self) -> bool {
         self.maker.is_none() && self.private.is_none() && self.clip_norm.is_none()
     }
@@ -54,50 +56,54 @@ impl<'a> UploadPrivacy<'a> {
 /// Inputs of a client's round.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientRound<'a> {
-    /// Model, data and local training.
+    /// Run specification: the model, the data and the local training settings.
     pub spec: &'a Arc<RunSpec>,
-    /// The rule.
+    /// Federated algorithm of the run.
     pub algorithm: &'a dyn Algorithm,
-    /// Compression of uploads, if there is any.
+    /// Upload compression, if the run uses it.
     pub packing: Option<&'a Packing>,
-    /// Parts of the model that are the client's own.
+    /// Personalised parts of the model, which stay on the client.
     pub own: Option<&'a Own>,
-    /// Name of the client, from which its random draws derive.
+    /// Client name, which seeds the client's random sampling.
     pub client: &'a str,
     /// Learning rate of the round.
     pub lr: f32,
-    /// Protection of the upload.
+    /// Privacy settings for the upload.
     pub privacy: UploadPrivacy<'a>,
 }
 
-/// Facts that a client tells beside the vectors; in a private run, only those that are public or paid for.
+/// Metadata that a client reports with its update. In a private run, it holds only values that are public or
+/// charged to the privacy budget.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ReportedFacts {
-    /// Number of training examples: the client's weight.
+    /// Number of training examples, used as the client's aggregation weight.
     pub examples: u64,
     /// Number of local steps.
     pub steps: u32,
-    /// Mean loss over the steps; not a number if it is unknown.
+    /// Mean loss over the steps, or NaN if it is unknown.
     pub train_loss: f64,
 }
 
 /// Result of a client's round.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClientUpdate {
-    /// Vectors that travel, and those that are kept.
+    /// Vectors to upload, and the client state to store.
     pub vectors: Outgoing,
-    /// Facts about the local run that the coordinator learns.
+    /// Metadata about the local run that is reported to the coordinator.
     pub told: ReportedFacts,
-    /// Mean loss over the steps, for this machine alone; `None`: the local run failed, and nobody may learn it.
+    /// Mean loss over the steps, for local use only. `None` means that the local run failed, which must not
+    /// be revealed.
     pub own_loss: Option<f64>,
 }
 
 impl ClientRound<'_> {
-    /// Trains from what was received and the client state, and makes the upload. `train` does the local runs, `seen`
-    /// gets the payload, vector after vector, block after block.
+    /// Trains from the received vectors and the client state, then builds the upload.
+    ///
+    /// `train` performs the local runs. `seen` is called with each block of each payload vector, in order.
     ///
     /// # Errors
-    /// That of the local run, unless nobody may learn it, or if a vector is not finite.
+    /// Returns the local run's error, unless the privacy mechanism must hide it. Also fails if a vector is
+    /// not finite.
     pub fn run(
         &self,
         received: Vectors,
@@ -109,7 +115,7 @@ impl ClientRound<'_> {
         let Trained { result, down, kept } = self.train(received, state, train);
         let told = self.told(result.as_ref().ok());
         let own_loss = result.as_ref().ok().map(|run| run.loss);
-        // Masked updates are added up as they are packed: all keep the same places.
+        // Masked updates are summed in compressed form, so all clients must select the same indices.
         let packer = if spec.secure.is_some() { "" } else { self.client };
         let plan = UploadPlan {
             round: privacy.round,

@@ -1,9 +1,9 @@
-//! Cores for the passes of a local step, where no engine has threads of its own.
+//! Parallel execution of a local step's vector operations, for models without their own thread pool.
 
 use algorithms::local::{OneThread, StepTask, Threads};
 use rayon::prelude::*;
 
-/// Limit on the threads that are taken from the process's pool.
+/// Maximum number of threads to use from the process-wide pool.
 #[derive(Debug, Clone, Copy)]
 pub struct Cores(pub usize);
 

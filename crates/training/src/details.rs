@@ -1,17 +1,17 @@
-//! Confusion and calibration of a model on a worker's held-out examples, as sums.
+//! Computes confusion and calibration statistics on a worker's held-out examples, as sums.
 
 use super::{Progress, Report, TrainError, asking::answered};
 use algorithms::evaluation::{Assessment, Details, assess_logits};
 use data::{DataInfo, Dataset};
 use engine::Model;
 
-/// Examples in a forward pass; memory depends on it, results do not.
+/// Examples per forward pass. The value affects memory use but not the results.
 const BATCH: usize = 128;
 
-/// Assesses the weights `w` on the given examples, in batches, one after the other.
+/// Computes confusion and calibration statistics for the weights `w`, one batch at a time.
 ///
 /// # Errors
-/// If the model does not suit the examples, or `report` cancels.
+/// Fails if the model does not match the examples or `report` cancels.
 pub fn details(
     model: &Model,
     examples: &Dataset,
@@ -21,7 +21,7 @@ pub fn details(
     let classes = match examples.info() {
         DataInfo::Images { classes, .. } | DataInfo::Features { classes, .. } => *classes,
         DataInfo::Text { vocabulary, .. } => *vocabulary,
-        // Nothing is taken for anything else.
+        // Regression has no classes to confuse.
         DataInfo::Quantity { .. } => return Ok(Details::default()),
     };
     let mut seen = Assessment::new(classes, 1);

@@ -1,4 +1,4 @@
-//! The local run on a GPU: batches are drawn as on the CPU, then all steps are done there.
+//! Local training on a GPU. Batches are sampled as on the CPU, and all steps then run on the device.
 
 use super::{
     LocalResult, Progress, Report, Scores, TrainError,
@@ -9,8 +9,8 @@ use engine::Model;
 use engine::cuda::{Batches, Choice, DeviceError, DeviceJob, Placement, Precision};
 use std::ops::ControlFlow;
 
-/// Device of a trainer. A GPU is opened when the first model is built: a worker that only ever answers
-/// questions needs none.
+/// A trainer's device. The GPU is opened when the first model is built, so a worker that never trains does
+/// not need one.
 #[derive(Debug)]
 pub(super) enum TrainerDevice {
     Chosen(Choice, Precision),
@@ -18,8 +18,10 @@ pub(super) enum TrainerDevice {
 }
 
 impl TrainerDevice {
+    /// Opens the device, or returns it if it is already open.
+    ///
     /// # Errors
-    /// Why the GPU that was asked for cannot be used.
+    /// Fails if the requested GPU cannot be used.
     pub(super) fn open(&mut self) -> Result<Placement, DeviceError> {
         let placement = match self {
             Self::Chosen(choice, precision) => Placement::open(*choice, *precision)?,
@@ -31,11 +33,13 @@ impl TrainerDevice {
 }
 
 impl Loop<'_> {
-    /// `due` steps on the model's GPU.
+    /// Runs `due` steps on the model's GPU.
     pub(super) fn run_on_device(&self, due: u32, report: Report<'_>) -> Result<LocalResult, TrainError> {
         let batch = self.job.spec.batch(self.job.round);
         if self.job.spec.local.accumulate > 1 {
-            tracing::info!("`local.accumulate`: a GPU computes each mini-batch whole");
+            tracing::info!(
+                "`local.accumulate`: ignored on a GPU, which computes each mini-batch in one pass"
+            );
         }
         let mut batches = Batches::default();
         let mut left = due as usize;
@@ -69,7 +73,7 @@ impl Loop<'_> {
     }
 }
 
-/// Loss and hits of `w` on the given examples, if the model is on a GPU.
+/// Evaluates `w` on the GPU. Returns `None` if the model is not on a GPU.
 pub(super) fn scores_on_device(
     model: &Model,
     examples: &Dataset,

@@ -1,6 +1,6 @@
-//! The integers of an update to which masks are added: what the coordinator would add up for it if it saw it.
+//! Encodes an update as the integers that secure aggregation masks and the coordinator sums.
 //!
-//! Nobody can vet them later, so the checks that a coordinator makes of an update without masks are made here.
+//! The coordinator cannot validate a masked update, so its usual checks are made here instead.
 
 use super::{TrainError, private::failed, shares::whole};
 use algorithms::{Algorithm, Vectors, end_to_end, fold::UploadFacts, ring::Integers};
@@ -8,21 +8,22 @@ use privacy::{ClipNorm, Grid};
 use spec::{RunSpec, SHARES};
 use std::num::NonZeroU64;
 
-/// Facts of a round that the integers of its updates depend on, the same for all members.
+/// Round parameters that determine the integer encoding. They are the same for all members.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RoundScale {
-    /// Scalars of the model.
+    /// Number of model parameters.
     pub length: usize,
-    /// Members of the round.
+    /// Number of clients in the round.
     pub members: usize,
-    /// Norm to which updates are clipped, where the coordinator adds the noise.
+    /// Clipping norm of updates, in runs where the coordinator adds the noise.
     pub clip_norm: Option<ClipNorm>,
 }
 
-/// The integers of an upload; with them its examples and its mean `loss`, unless the run promises privacy.
+/// Encodes an upload as integers. In a non-private run, the encoding includes the example count and the mean
+/// `loss`.
 ///
 /// # Errors
-/// If a value is not finite, does not fit, or is beyond the norm.
+/// Fails if a value is not finite or out of range, or if the update exceeds the clipping norm.
 pub fn integers(
     spec: &RunSpec,
     algorithm: &dyn Algorithm,
@@ -46,7 +47,7 @@ pub fn integers(
         Grid::new(norm, dimensions).map_err(failed)?.add(&mut quanta, &values).map_err(failed)?;
         return Ok(Integers::Wide(quanta));
     }
-    // A loss is a fact about the data, for which no noise was paid.
+    // The loss depends on the data and is not covered by the privacy budget.
     let loss = Some(loss).filter(|_| spec.privacy.is_none());
     if let Some(packing) = spec.common_packing(algorithm, scale.length) {
         values = packing.values(&values).into();

@@ -1,7 +1,7 @@
-//! One local run: what a worker does with a model, its data and a plan.
+//! Local training and evaluation: the work that a client does with a model, its data and an algorithm's plan.
 //!
-//! The trait stands between the job and the engine, so that the simulator and the tests can train toy
-//! objectives under the same sessions, states and transfers.
+//! The `Train` trait separates jobs from the engine, so the simulator and the tests can train toy objectives
+//! with the real sessions, client state and transfers.
 
 mod asking;
 mod client_round;
@@ -44,88 +44,89 @@ use serde::{Deserialize, Serialize};
 use spec::RunSpec;
 use std::{ops::ControlFlow, sync::Arc};
 
-/// A local run to be done.
+/// Inputs of one local training run.
 #[derive(Debug, Clone)]
 pub struct TrainJob {
-    /// Model, data and local training.
+    /// Run specification: the model, the data and the local training settings.
     pub spec: Arc<RunSpec>,
-    /// The round: seeds derive from it.
+    /// Round number, from which seeds are derived.
     pub round: u64,
     /// Learning rate of this round.
     pub lr: f32,
-    /// The received model, of `prepare`'s length; the plan may start elsewhere.
+    /// The received model, with the length that `prepare` returned. The plan may choose another starting
+    /// point.
     pub model: Vector,
-    /// How a local step differs from plain SGD.
+    /// The algorithm's modifications to a plain SGD step.
     pub plan: LocalPlan,
-    /// Buffers that the forward pass moves, before the first step: the run ends with them in
-    /// `LocalRun::carried`, under [`BUFFERS`](algorithms::buffered::BUFFERS). `None`: a worker's model goes
-    /// on with those that it has, a simulated client's begins anew.
+    /// Initial values of the model's buffers, such as BatchNorm statistics. The final values are returned in
+    /// `LocalRun::carried`, under [`BUFFERS`](algorithms::buffered::BUFFERS). With `None`, a worker's model
+    /// keeps its current buffers and a simulated client's buffers are reinitialised.
     pub buffers: Option<Vector>,
     /// Noise that this worker adds itself in a private run.
     pub private: Option<LocalNoise>,
 }
 
 impl TrainJob {
-    /// Plan and key of DP-SGD, if the steps are private.
+    /// Returns the noise plan and key if the job trains with DP-SGD.
     pub fn noisy_steps(&self) -> Option<&LocalNoise> {
         self.private.as_ref().filter(|private| private.plan().noises_steps())
     }
 }
 
-/// A local run that was done.
+/// Result of a completed local run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LocalResult {
-    /// Start, end and steps, at least 1.
+    /// Initial weights, final weights and the number of steps (at least 1).
     pub run: LocalRun,
-    /// Training examples that the worker holds: its weight.
+    /// Number of the worker's training examples, used as its aggregation weight.
     pub examples: u64,
-    /// Mean loss over the steps; not a number if a training loop of the model's own does not tell it.
+    /// Mean loss over the steps, or NaN if a custom training loop does not report it.
     pub loss: f64,
 }
 
-/// An evaluation to be done.
+/// Inputs of one evaluation.
 #[derive(Debug, Clone)]
 pub struct EvaluateJob {
-    /// Model and data.
+    /// Run specification, which names the model and the data.
     pub spec: Arc<RunSpec>,
-    /// The model, of `prepare`'s length.
+    /// Weights to evaluate, with the length that `prepare` returned.
     pub model: Vector,
-    /// Buffers of its forward pass, as for [`TrainJob`].
+    /// Values of the model's buffers, as in [`TrainJob`].
     pub buffers: Option<Vector>,
 }
 
-/// A run's model before anybody trained it.
+/// The layout and initial values of a run's model.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Opened {
-    /// Names and shapes, in the order in which the tensors lie in the flat vector.
+    /// Names and shapes of the trainable tensors, in their order in the flat vector.
     pub tensors: Vec<(String, Vec<u64>)>,
-    /// The first weights, a function of the run's seed.
+    /// Initial weights, derived from the run's seed.
     pub initial: Vec<f32>,
     /// Number of examples on which this worker trains.
     pub examples: u64,
-    /// Names and shapes of what the forward pass moves, such as BatchNorm's means; built-in models have no such.
+    /// Names and shapes of the buffers, such as BatchNorm statistics. Built-in models have none.
     pub buffers: Vec<(String, Vec<u64>)>,
-    /// First values of the buffers.
+    /// Initial values of the buffers.
     pub first_buffers: Vec<f32>,
-    /// Names and marks of what is never trained and must be equal everywhere.
+    /// Names and hashes of the frozen tensors, which must be identical on all workers.
     pub frozen: Vec<(String, String)>,
 }
 
-/// Model of a worker's owner that runs may ask for.
+/// A custom model that this worker makes available to runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer {
-    /// Name in run files; `*`: any.
+    /// Name that run files use for the model. `*` matches any name.
     pub name: String,
-    /// Abilities, as `ModelOffer` on the wire lists them.
+    /// Supported operations, named as in the protocol's `ModelOffer` message.
     pub can: Vec<String>,
 }
 
-/// Result of an evaluation: counts and a sum, never data.
+/// Result of an evaluation. It holds only counts and a sum, never records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Scores {
-    /// Predictions made.
+    /// Number of predictions.
     pub predictions: u64,
-    /// Correct predictions.
+    /// Number of correct predictions.
     pub correct: u64,
     /// Sum of the losses over the predictions.
     pub loss_sum: f64,
@@ -134,38 +135,38 @@ pub struct Scores {
 /// Report of a worker's evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Judged {
-    /// The committed model.
+    /// Results for the committed global model.
     pub shared: Measured,
-    /// The worker's personal model, in a run that has them.
+    /// Results for the worker's personalised model, if the run uses personalisation.
     pub personal: Option<Scores>,
-    /// Details, if the run asks for them.
+    /// Confusion and calibration statistics, if the run requests them.
     pub details: Option<Details>,
 }
 
-/// Steps done and due.
+/// Progress of a job, in steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// Steps done.
+    /// Number of completed steps.
     pub done: u64,
-    /// Steps due.
+    /// Total number of steps.
     pub due: u64,
 }
 
-/// Called after each step; `Break` cancels before the next.
+/// Progress callback, called after each step. Returning `Break` cancels the job before the next step.
 pub type Report<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
-/// Why a local run did not come to its end.
+/// Reason why a local run or an evaluation did not complete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrainError {
-    /// No such data set here, or it cannot be divided.
+    /// The data set is missing on this worker or cannot be partitioned.
     #[error("{0}")]
     Data(String),
     /// The data set cannot be read.
     #[error("{text}")]
     Source {
-        /// Text for the owner of the data: may quote a cell.
+        /// Message for the data owner. It may quote a cell.
         text: String,
-        /// Text for everybody else.
+        /// Message without cell values, for anyone outside the site.
         without_cells: String,
     },
     /// The model cannot be built for the data.
@@ -174,13 +175,13 @@ pub enum TrainError {
     /// Training failed.
     #[error("{0}")]
     Training(String),
-    /// The report cancelled the work.
+    /// The progress callback cancelled the job.
     #[error("cancelled")]
     Cancelled,
 }
 
 impl TrainError {
-    /// Text that may leave the site: the error, but for cells of its data.
+    /// Returns the error message without cell values, so that it may leave the site.
     pub fn without_cells(&self) -> String {
         match self {
             Self::Source { without_cells, .. } => without_cells.clone(),
@@ -189,19 +190,21 @@ impl TrainError {
     }
 }
 
-/// Trains and evaluates; a function of its arguments and of the worker's data: the same job gives the
-/// same bytes. Runs on a thread that may block.
+/// Trains and evaluates models on a worker's data.
+///
+/// Implementations are deterministic: the same job on the same data gives the same bytes. Methods run on a
+/// thread that may block.
 pub trait Train: Send {
-    /// Models of the worker's owner that this trainer can train, beside the built-in ones.
+    /// Lists the custom models that this trainer supports in addition to the built-in ones.
     fn offers(&self) -> Vec<Offer> {
         Vec::new()
     }
 
-    /// Announces a job of the run with the id `run`, before any other method is called for that job. A trainer that
-    /// caches data drops here what has changed on disk, and refuses a job that would not fit in memory.
+    /// Starts a job of the run with the id `run`. Called before any other method for that job. A caching
+    /// trainer drops data that has changed on disk, and rejects a job that would not fit in memory.
     ///
     /// # Errors
-    /// If the job cannot be done on this machine.
+    /// Fails if the job cannot run on this machine.
     fn begin_job(&mut self, _run: &str, _spec: &RunSpec) -> Result<(), TrainError> {
         Ok(())
     }
@@ -209,73 +212,78 @@ pub trait Train: Send {
     /// Drops cached data that only the run with the id `run` needed.
     fn release_run(&mut self, _run: &str) {}
 
-    /// Number of records in this worker's part of a split; `None` if the trainer cannot count them.
+    /// Counts the records in this worker's part of a split. Returns `None` if the trainer cannot count them.
     ///
     /// # Errors
-    /// Those of [`Self::prepare`].
+    /// Same as [`Self::prepare`].
     fn count_records(&mut self, _spec: &RunSpec, _split: Split) -> Result<Option<u64>, TrainError> {
         Ok(None)
     }
 
-    /// Loads what the run needs and says how many scalars its model has, before anything is fetched.
+    /// Loads the run's data and model, and returns the number of parameters. Called before any weights are
+    /// downloaded.
     ///
     /// # Errors
-    /// If the data set or the model is not possible here.
+    /// Fails if the data set or the model is unavailable on this worker.
     fn prepare(&mut self, spec: &RunSpec) -> Result<usize, TrainError>;
 
-    /// Name and dimensions of the model's tensors, in the order in which they lie in the flat vector.
+    /// Returns the names and shapes of the model's tensors, in their order in the flat vector.
     ///
     /// # Errors
-    /// Those of [`Self::prepare`].
+    /// Same as [`Self::prepare`].
     fn tensors(&mut self, spec: &RunSpec) -> Result<Vec<(String, Vec<usize>)>, TrainError> {
         Ok(vec![("w".to_owned(), vec![self.prepare(spec)?])])
     }
 
-    /// Does one local run.
+    /// Performs one local training run.
     ///
     /// # Errors
-    /// If the loss or the weights become infinite, or `report` cancels.
+    /// Fails if the loss or the weights become non-finite, or if `report` cancels.
     fn train(&mut self, job: &TrainJob, report: Report<'_>) -> Result<LocalResult, TrainError>;
 
-    /// A run's model before anybody trained it: what peers begin with, whom no coordinator tells.
+    /// Builds the run's initial model. Peers use this because they have no coordinator to send them one.
     ///
     /// # Errors
-    /// If the data set or the model is not possible here, or this trainer only trains what it is given.
+    /// Fails if the data set or the model is unavailable, or if this trainer cannot initialise a model.
     fn open(&mut self, spec: &RunSpec) -> Result<Opened, TrainError> {
-        Err(TrainError::Model(format!("this trainer cannot begin the run `{}` by itself", spec.name)))
+        Err(TrainError::Model(format!("this trainer cannot create the initial model of run `{}`", spec.name)))
     }
 
-    /// Lengths of the model's layers in its vector, for runs that clip them apart.
+    /// Returns the length of each layer in the flat vector, for per-layer clipping.
     ///
     /// # Errors
-    /// If the model is not possible here, or this trainer knows none.
+    /// Fails if the model is unavailable or this trainer does not know its layers.
     fn layers(&mut self, spec: &RunSpec) -> Result<Vec<usize>, TrainError> {
-        Err(TrainError::Model(format!("this trainer knows no layers of the run `{}`", spec.name)))
+        Err(TrainError::Model(format!(
+            "this trainer does not know the model's layers in run `{}`",
+            spec.name
+        )))
     }
 
-    /// Takes a vector that is not needed any more, whose memory the next local run may use.
+    /// Takes a vector that is no longer needed, so that the next local run can reuse its allocation.
     fn reuse(&mut self, vector: Vec<f32>) {
         drop(vector);
     }
 
-    /// Evaluates on the worker's held-out data.
+    /// Evaluates a model on the worker's held-out data.
     ///
     /// # Errors
-    /// If there is none, or `report` cancels.
+    /// Fails if there is no held-out data or `report` cancels.
     fn evaluate(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Scores, TrainError>;
 
-    /// Evaluates as [`Self::evaluate`] does, with metrics that the model names itself: what drivers ask for.
+    /// Evaluates like [`Self::evaluate`], and includes the model's custom metrics. Drivers call this method.
     ///
     /// # Errors
-    /// Those of [`Self::evaluate`].
+    /// Same as [`Self::evaluate`].
     fn measure(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Measured, TrainError> {
         self.evaluate(job, report).map(Measured::from)
     }
 
-    /// Confusion matrix and calibration on the held-out examples; empty where there is nothing to tell.
+    /// Computes the confusion matrix and calibration on the held-out examples. The result is empty if they do
+    /// not apply.
     ///
     /// # Errors
-    /// Those of [`Self::evaluate`].
+    /// Same as [`Self::evaluate`].
     fn details(&mut self, _job: &EvaluateJob, _report: Report<'_>) -> Result<Details, TrainError> {
         Ok(Details::default())
     }

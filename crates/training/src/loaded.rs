@@ -1,4 +1,4 @@
-//! One data set in memory as runs read it, with the runs that need it and the state of its files when it was loaded.
+//! A cached data set, with the runs that use it and a fingerprint of its files.
 
 use data::{
     Dataset, Fingerprint, Footprint, Inventory, Source, Split,
@@ -10,29 +10,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Most files of a source that are checked before every job.
+/// Sources with at most this many files are checked for changes before every job.
 const FEW_FILES: usize = 100;
-/// Shortest time between two checks of a source with more files.
+/// Minimum interval between change checks of a source with more files.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// Time between two checks of such a source, in multiples of the time that a check takes.
+/// Interval between change checks of a large source, as a multiple of the duration of one check.
 const CHECK_SPACING: u32 = 100;
 
-/// A data set as some runs read it. Its splits are loaded when they are first needed.
+/// A data set loaded with particular `[data]` settings. Each split is loaded on first use.
 #[derive(Debug)]
 pub(super) struct LoadedData {
     /// The `[data]` section of the first run that asked for it.
     reading: DataSpec,
-    /// Whether records that cannot be read become blanks instead of errors.
+    /// Whether unreadable records become blank placeholders instead of errors.
     is_tolerant: bool,
     /// Estimated memory of both splits; zero if the worker has no memory limit.
     pub(super) footprint: Footprint,
-    /// The files before anything was read from them.
+    /// Fingerprint of the files, taken before they were read.
     fingerprint: Fingerprint,
-    /// Time from which the files are checked again.
+    /// Earliest time of the next change check.
     next_check: Instant,
-    /// Time between two checks.
+    /// Interval between change checks.
     interval: Duration,
-    /// Ids of the runs that need it.
+    /// Ids of the runs that use this data set.
     pub(super) runs: BTreeSet<String>,
     train: Option<Dataset>,
     test: Option<Dataset>,
@@ -41,7 +41,7 @@ pub(super) struct LoadedData {
 }
 
 impl LoadedData {
-    /// Notes the state of the source's files, and with `is_limited` estimates their memory. Loads nothing yet.
+    /// Fingerprints the source's files and, if `is_limited`, estimates their memory. Loads no examples.
     pub(super) fn new(source: &Source, spec: &RunSpec, is_limited: bool) -> Self {
         let began = Instant::now();
         let inventory = Inventory::new(source);
@@ -64,9 +64,9 @@ impl LoadedData {
         }
     }
 
-    /// Whether the run reads the same examples from the same source.
+    /// Returns whether the run would load the same examples from the same source.
     pub(super) fn serves(&self, spec: &RunSpec) -> bool {
-        // No `..`: whoever adds a key must decide whether it changes what is loaded.
+        // List every field, so that adding a key forces a decision on whether it affects loading.
         let DataSpec {
             name,
             sequence,
@@ -87,7 +87,8 @@ impl LoadedData {
             && *schema == data.schema
     }
 
-    /// Whether the files differ from those that were noted. A source with many files is only checked at intervals.
+    /// Returns whether the files differ from the stored fingerprint. A source with many files is only checked
+    /// at intervals.
     pub(super) fn has_changed(&mut self, source: &Source, now: Instant) -> bool {
         if !self.interval.is_zero() && now < self.next_check {
             return false;
@@ -96,7 +97,7 @@ impl LoadedData {
         Inventory::new(source).fingerprint() != self.fingerprint
     }
 
-    /// A split, once it is loaded.
+    /// Returns the cache slot of a split.
     pub(super) fn split(&mut self, split: Split) -> &mut Option<Dataset> {
         match split {
             Split::Train => &mut self.train,
@@ -104,7 +105,7 @@ impl LoadedData {
         }
     }
 
-    /// Bytes of the inputs and labels that are loaded.
+    /// Returns the size in bytes of the loaded inputs and labels.
     pub(super) fn bytes(&self) -> u64 {
         let bytes = |data: &Dataset| {
             let parts = data.parts();
@@ -121,7 +122,7 @@ impl LoadedData {
     }
 }
 
-/// Time between two checks of a source with so many files, whose listing took `listing`.
+/// Returns the interval between change checks for a source with `files` files that took `listing` to list.
 fn check_interval(files: usize, listing: Duration) -> Duration {
     if files <= FEW_FILES { Duration::ZERO } else { CHECK_INTERVAL.max(listing * CHECK_SPACING) }
 }

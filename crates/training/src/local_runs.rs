@@ -1,5 +1,5 @@
-//! Local runs of a client's round: that of the personal tensors where they are trained first, that of the
-//! personal model, the shared one.
+//! Sequences the local runs of a client's round: the personal tensors (if they are trained first), the
+//! personalised model, and then the shared model.
 
 use super::{ClientRound, LocalResult, TrainError, TrainJob, UploadPrivacy, steps_due};
 use algorithms::{
@@ -14,19 +14,20 @@ use std::sync::Arc;
 /// Results of the local runs of a round.
 #[derive(Debug)]
 pub(super) struct Trained {
-    /// The shared run; what is personal was taken out of it.
+    /// Result for the shared model, with the personal tensors removed.
     pub(super) result: Result<LocalResult, TrainError>,
-    /// Received vectors, with the worker's own parts in the model: what the rule's `finish` takes.
+    /// Received vectors, with the personal tensors merged into the model. They are passed to the algorithm's
+    /// `finish`.
     pub(super) down: Vectors,
     /// Personal parts, to be added to the next client state.
     pub(super) kept: Vectors,
 }
 
-/// How a local run is done.
+/// Callback that performs one local run.
 pub type Engine<'a> = &'a mut dyn FnMut(&TrainJob) -> Result<LocalResult, TrainError>;
 
 impl ClientRound<'_> {
-    /// Trains, from the received vectors and the client state.
+    /// Performs the round's local runs, starting from the received vectors and the client state.
     pub(super) fn train(&self, mut down: Vectors, state: &Vectors, engine: Engine<'_>) -> Trained {
         let done = self.runs(&mut down, state, engine);
         let (result, kept) = match done {
@@ -76,7 +77,7 @@ impl ClientRound<'_> {
         Ok((result, kept))
     }
 
-    /// A run beside the shared one.
+    /// Builds the job for an additional, personal local run.
     fn extra(&self, effort: &Effort, model: Vector, plan: LocalPlan) -> TrainJob {
         let spec = Arc::new(self.spec.for_effort(effort));
         self.job(spec, effort.lr.unwrap_or(self.lr), model, plan)
@@ -89,12 +90,12 @@ impl ClientRound<'_> {
     }
 }
 
-/// The buffers that a worker's model has, from the shared ones and its client state; `None`: neither has any.
+/// Merges the shared buffers with those in the client state. Returns `None` if neither has buffers.
 pub fn buffers(own: Option<&Own>, received: Option<&Vector>, state: &Vectors) -> Option<Vector> {
     own.map_or_else(|| received.cloned(), |own| own.merge_buffers(received, state))
 }
 
-/// Steps of a round of a worker with so many examples, those of personal runs included.
+/// Returns the total steps in a round for a worker with `examples` examples, including personal runs.
 pub fn steps_of_round(spec: &RunSpec, algorithm: &dyn Algorithm, round: u64, examples: usize) -> u32 {
     let extra = |effort: Effort| steps_due(&spec.for_effort(&effort), round, examples);
     let first = spec.first_part().map(|first| extra(first.effort()));
@@ -102,8 +103,8 @@ pub fn steps_of_round(spec: &RunSpec, algorithm: &dyn Algorithm, round: u64, exa
     [first, personal].into_iter().flatten().fold(steps_due(spec, round, examples), u32::saturating_add)
 }
 
-/// The model that a worker uses itself, from a shared one and its client state; `None`: the run has no personal
-/// models.
+/// Builds a worker's personalised model from the shared model and its client state. Returns `None` if the run
+/// does not use personalisation.
 pub fn personal_model(
     spec: &RunSpec,
     algorithm: &dyn Algorithm,
@@ -115,6 +116,6 @@ pub fn personal_model(
         return None;
     }
     let merged = own.map_or_else(|| Arc::clone(model), |own| own.merge(model, state));
-    // A worker that was in no round yet has the shared one.
+    // A worker that has not taken part in a round yet uses the shared model.
     Some(algorithm.personal_model(&merged, state).unwrap_or(merged))
 }

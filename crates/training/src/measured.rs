@@ -1,23 +1,24 @@
-//! Results of an evaluation: loss and accuracy, and whatever the model names itself.
+//! Evaluation results: loss, accuracy and a model's custom metrics.
 
 use super::Scores;
 use algorithms::evaluation::{ACCURACY, LOSS, Metric, Metrics};
 
-/// Measurements of a model's trainer.
+/// Scores and named metrics from one evaluation.
 ///
-/// Built-in models have [`Scores`] alone. A model that measures by names of its own gives them as [`Metrics`], with
-/// `Measured::from(metrics)`: `loss` and `accuracy` among them fill the scores, too. A trainer that fills both itself
-/// names neither of the two among its metrics, or both sides must agree: names outrank the scores.
+/// Built-in models report only [`Scores`]. A model with custom metrics reports [`Metrics`] through
+/// `Measured::from(metrics)`, which also fills the scores from `loss` and `accuracy`. A trainer that sets
+/// both fields must omit those two metrics or keep them consistent with the scores, because named metrics
+/// take precedence.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Measured {
-    /// Predictions, how many were right, and the sum of the losses.
+    /// Number of predictions, number of correct predictions and sum of the losses.
     pub scores: Scores,
     /// Metrics by name.
     pub metrics: Metrics,
 }
 
 impl Measured {
-    /// Mean loss; `None` where it is not measured.
+    /// Returns the mean loss, or `None` if it was not measured.
     pub fn loss(&self) -> Option<f64> {
         if self.metrics.has_scores() {
             return self.metrics.value(LOSS);
@@ -26,7 +27,7 @@ impl Measured {
         (predictions > 0).then(|| loss_sum / predictions as f64)
     }
 
-    /// Share of right predictions; `None` where it is not measured.
+    /// Returns the fraction of correct predictions, or `None` if it was not measured.
     pub fn accuracy(&self) -> Option<f64> {
         if self.metrics.has_scores() {
             return self.metrics.value(ACCURACY);

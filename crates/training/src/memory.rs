@@ -1,8 +1,8 @@
-//! The memory that a job needs, estimated before it is allocated, and the refusal of a job that exceeds the site's limit.
+//! Estimates a job's memory before allocating it, and rejects jobs that exceed the site's limit.
 //!
-//! An allocation that fails aborts the process, and the kernel kills one that exceeds its control group's limit. Neither
-//! can be caught, so the need is computed first. The estimate covers every kind of job of a run, training and evaluation
-//! alike. Counts are floating-point numbers, because a run file's dimensions may overflow an integer.
+//! A failed allocation aborts the process, and the kernel kills a process that exceeds its control group's
+//! limit. Neither can be caught, so the requirement is computed first. The estimate covers both training and
+//! evaluation. Counts are floating-point numbers, because a run file's dimensions may overflow an integer.
 
 use crate::{TrainError, local::EVALUATION_BATCH};
 use algorithms::{
@@ -15,35 +15,38 @@ use privacy::spec::MechanismKind;
 use spec::{ModelSpec, RunSpec, Size};
 use std::sync::Arc;
 
-/// Bytes of a scalar.
+/// Size of an `f32` in bytes.
 const SCALAR: f64 = 4.0;
-/// Vectors that every round holds: the received model, the memory of its predecessor, the weights and the gradient.
+/// Model-sized vectors that every round holds: the received model, the previous model's allocation, the
+/// weights and the gradient.
 const BASE_VECTORS: f64 = 4.0;
 /// Records whose clipped gradients DP-SGD computes in one call.
 const DP_SGD_GROUP: usize = 64;
-/// Largest model whose algorithm is asked for the lengths of its vectors. No machine holds a larger one.
+/// Largest parameter count for which the algorithm's vector lengths are computed. No machine can hold a
+/// larger model.
 const LARGEST_MODEL: f64 = (1_u64 << 48) as f64;
 /// Bytes of a record's indices while an epoch is shuffled or a split is partitioned.
 const RECORD_INDICES: f64 = 24.0;
-/// Bytes of one example's index in a list of mini-batches, with its JSON form or its pose on a GPU.
+/// Bytes per example in a precomputed list of mini-batches: its index, plus its JSON encoding or its GPU
+/// augmentation parameters.
 const PLANNED_EXAMPLE: f64 = 64.0;
-/// Bytes of one mini-batch in such a list, beside its examples.
+/// Overhead in bytes of one mini-batch in that list, excluding its examples.
 const PLANNED_BATCH: f64 = 96.0;
 
-/// What a job's memory depends on beside the run file.
+/// Inputs of a memory estimate that do not come from the run file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Workload {
     /// Shape of an example.
     pub info: DataInfo,
     /// Size of the site's data.
     pub data: Footprint,
-    /// Threads that train.
+    /// Number of training threads.
     pub threads: usize,
 }
 
 impl Workload {
-    /// The smallest workload that a run file allows: one record on one thread. What the run file leaves to the site's
-    /// data is as small as it can be.
+    /// Returns the smallest workload that a run file allows: one record on one thread. Dimensions that depend
+    /// on the site's data take their minimum.
     pub fn smallest(spec: &RunSpec) -> Self {
         let sequence = spec.data.sequence;
         let reads_text = matches!(spec.model, ModelSpec::CharLstm { .. } | ModelSpec::CharGpt { .. });
@@ -60,7 +63,7 @@ impl Workload {
     }
 }
 
-/// Estimates the most bytes that a job of the run holds at one time.
+/// Estimates the peak memory of a job of this run, in bytes.
 pub fn estimate(spec: &RunSpec, workload: &Workload) -> u64 {
     let Workload { info, data, threads } = workload;
     let model = ModelFootprint::new(&spec.model, info);
@@ -91,11 +94,11 @@ pub fn estimate(spec: &RunSpec, workload: &Workload) -> u64 {
         as u64
 }
 
-/// Refuses a run that exceeds `limit` bytes whatever the site's data are. The verdict and its message depend on the run
-/// file and the limit alone.
+/// Rejects a run that exceeds `limit` bytes on any data. The result and its message depend only on the run
+/// file and the limit.
 ///
 /// # Errors
-/// [`TrainError::Model`], with the need and the limit.
+/// Returns [`TrainError::Model`] with the required memory and the limit.
 pub fn check_run(spec: &RunSpec, limit: u64) -> Result<(), TrainError> {
     let need = estimate(spec, &Workload::smallest(spec));
     if need <= limit {
@@ -109,10 +112,10 @@ pub fn check_run(spec: &RunSpec, limit: u64) -> Result<(), TrainError> {
     )))
 }
 
-/// Refuses a run that exceeds `limit` bytes on the site's data, and otherwise returns its estimate.
+/// Rejects a run that exceeds `limit` bytes on the site's data, and otherwise returns its estimate.
 ///
 /// # Errors
-/// [`TrainError::Data`], because the need reveals the approximate size of the data.
+/// Returns [`TrainError::Data`], because the estimate reveals the approximate size of the data.
 pub fn check_workload(spec: &RunSpec, workload: &Workload, limit: u64) -> Result<u64, TrainError> {
     let need = estimate(spec, workload);
     if need <= limit {
@@ -151,8 +154,8 @@ pub fn check_planned_batches(
     )))
 }
 
-/// Refuses a custom model of `scalars` parameters and buffers if the worker's own vectors of it exceed `limit` bytes. A
-/// run that is not open yet names no tensors, so [`check_run`] cannot know them.
+/// Rejects a custom model with `scalars` parameters and buffers if the worker's copies would exceed `limit`
+/// bytes. [`check_run`] cannot do this, because a run lists no tensors until its model is opened.
 pub(crate) fn check_custom_model(name: &str, scalars: f64, limit: u64) -> Result<(), String> {
     let need = (scalars * BASE_VECTORS * SCALAR) as u64;
     if need <= limit {
@@ -166,7 +169,7 @@ pub(crate) fn check_custom_model(name: &str, scalars: f64, limit: u64) -> Result
     ))
 }
 
-/// Whether the run trains by DP-SGD.
+/// Returns whether the run trains with DP-SGD.
 pub(crate) fn has_dp_sgd(spec: &RunSpec) -> bool {
     spec.privacy.as_ref().is_some_and(|privacy| privacy.mechanism() == MechanismKind::DpSgd)
 }
@@ -179,7 +182,7 @@ fn classes(info: &DataInfo) -> f64 {
     }
 }
 
-/// Scalars of all vectors that a round holds for a model of `parameters` scalars.
+/// Returns the total length of all vectors that a round holds for a model with `parameters` parameters.
 fn vector_scalars(spec: &RunSpec, parameters: f64) -> f64 {
     // An invalid algorithm is refused where the run file is validated.
     let (Ok(algorithm), true) = (spec.algorithm.make(), parameters <= LARGEST_MODEL) else {
@@ -194,11 +197,12 @@ fn vector_scalars(spec: &RunSpec, parameters: f64) -> f64 {
         (spec.local.accumulate > 1, parameters),
         // The two points at which the loss is measured, and the direction between them.
         (spec.local.estimate.is_some(), 3.0 * parameters),
-        // A sum in 64 bits.
+        // The gradient sum in 64-bit precision.
         (has_dp_sgd(spec), 2.0 * parameters),
         // The merged model, and the personal part in the present and the next client state.
         (spec.has_personal_models(algorithm), 3.0 * parameters),
-        // Packed and decoded values, the error, the present and the next residual, and the compressor's indices.
+        // Compressed and decoded values, the error, the current and next residuals, and the compressor's
+        // indices.
         (spec.packs_uploads(), 6.0 * upload),
         // The upload as 64-bit integers on the noise's grid.
         (spec.has_local_noise(), 2.0 * upload),
@@ -211,14 +215,14 @@ fn vector_scalars(spec: &RunSpec, parameters: f64) -> f64 {
     (BASE_VECTORS + algorithm_vectors(spec, algorithm)) * parameters + received + upload + optional
 }
 
-/// Names of the vectors that a worker receives beside the model.
+/// Returns the names of the vectors that a worker receives in addition to the model.
 fn received_names(algorithm: &dyn Algorithm) -> impl Iterator<Item = &'static str> {
     algorithm.down().iter().copied().chain(algorithm.recalled().iter().map(|(_, name)| *name))
 }
 
 /// Number of model-sized vectors in the algorithm's local plan, its optimizer and its client state.
 fn algorithm_vectors(spec: &RunSpec, algorithm: &dyn Algorithm) -> f64 {
-    // The plan of a model with one parameter has the same form as any other.
+    // A one-parameter model is enough to determine the plan's structure.
     let received: Vectors =
         received_names(algorithm).chain([MODEL]).map(|name| (name.to_owned(), Arc::new(vec![0.0]))).collect();
     let plan = spec.with_optimizer(algorithm.plan(&received, &Vectors::new()));
@@ -235,12 +239,13 @@ fn algorithm_vectors(spec: &RunSpec, algorithm: &dyn Algorithm) -> f64 {
         Update::Amsgrad { .. } => 3,
     };
     let state = match spec.algorithm.program() {
-        // Each result of a formula is a vector. What is kept exists twice, as the present and the next state.
+        // Each formula output is a vector. Stored vectors exist twice, as the current and the next state.
         Some(program) => {
             let formulas = [&program.plan, &program.finish].into_iter().chain(&program.step);
             2 + formulas.map(|formulas| formulas.out.len() + 2 * formulas.keep.len()).sum::<usize>()
         }
-        // Up to two vectors in the present and the next state, and the correction that later rounds make of them.
+        // Up to two vectors in each of the current and next states, plus the corrections that later rounds
+        // derive from them.
         None if algorithm.has_client_state() => 6,
         None if received.len() > 1 => 2,
         None => 0,
@@ -248,7 +253,7 @@ fn algorithm_vectors(spec: &RunSpec, algorithm: &dyn Algorithm) -> f64 {
     (probe + optimizer + state) as f64
 }
 
-/// A number of bytes in the largest decimal unit that it fills.
+/// Formats a byte count in kB, MB, GB or TB.
 fn format_bytes(bytes: u64) -> String {
     let units = [("TB", 1e12), ("GB", 1e9), ("MB", 1e6)];
     let (unit, size) = units.into_iter().find(|(_, size)| bytes as f64 >= *size).unwrap_or(("kB", 1e3));

@@ -1,9 +1,10 @@
-//! The last steps of an update: finished by the rule, shortened where a run is private, packed where it is
-//! compressed. Daemons and simulation call this and nothing else, so that both send the same bytes.
+//! Prepares an update for upload: applies the algorithm's `finish`, the privacy mechanism and compression.
 //!
-//! What compression loses is client state, beside the algorithm's own: it becomes valid when the round is
-//! confirmed, and an update that is offered again is the same bytes. Client state that has a counterpart
-//! in the coordinator's is brought in line with what the coordinator reads.
+//! The worker daemon and the simulator both use this code, so they send identical bytes.
+//!
+//! The compression residual (error feedback) is stored in the client state with the algorithm's own vectors.
+//! It takes effect only when the round is confirmed, so a resent update has the same bytes. Client state that
+//! has a counterpart on the coordinator is adjusted to match the decompressed update.
 
 use super::{TrainError, UploadProtection, update::finish};
 use algorithms::{
@@ -14,19 +15,19 @@ use algorithms::{
 };
 use std::sync::Arc;
 
-/// Prefix of the names under which the client state keeps what compression lost.
+/// Prefix of the client state entries that hold compression residuals.
 const LOST: &str = "lost.";
 
-/// Treatment of an update after the local run.
+/// Processing to apply to an update after the local run.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UploadPlan<'a> {
-    /// The round.
+    /// Round number.
     pub(super) round: u64,
-    /// Protection of the update in a private run.
+    /// Clipping and noise for the update in a private run.
     pub(super) protection: UploadProtection<'a>,
-    /// How it is compressed, and the seed of this run and worker for it.
+    /// Compression settings, and the compression seed for this run and worker.
     pub(super) packing: Option<(&'a Packing, u64)>,
-    /// Parts of the model that are the worker's own, and what it keeps of them.
+    /// Layout of the personal tensors, and their values to store in the client state.
     pub(super) own: Option<(&'a Own, &'a Vectors)>,
 }
 
@@ -37,22 +38,22 @@ impl UploadPlan<'_> {
     }
 }
 
-/// Vectors that leave the worker, and those that it keeps.
+/// An update that is ready to upload, with the client state that follows from it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outgoing {
-    /// Vectors that travel: the upload, or the words that it was packed into.
+    /// Vectors to send: the update itself, or its compressed encoding.
     pub payload: Vectors,
-    /// Upload as the coordinator reads it.
+    /// The update as the coordinator sees it after decompression.
     pub read: Vectors,
-    /// The whole next client state.
+    /// The complete next client state.
     pub next: Vectors,
 }
 
-/// Payload and next client state of a local run. `seen` gets the payload, vector after vector, block after
-/// block.
+/// Builds the payload and the next client state from a local run. `seen` is called with each block of each
+/// payload vector, in order.
 ///
 /// # Errors
-/// That of the local run, or if a vector is not finite.
+/// Returns the local run's error, or fails if a vector is not finite.
 pub(super) fn outgoing(
     algorithm: &dyn Algorithm,
     trained: Result<LocalRun, TrainError>,
@@ -104,8 +105,10 @@ pub(super) fn outgoing(
     if out.next.values().chain(out.read.values()).all(|vector| algorithms::is_finite(vector)) {
         return Ok(out);
     }
-    let detail =
-        format!("compression of round {} lost what is not finite (learning rate {})", plan.round, facts.1);
+    let detail = format!(
+        "compression in round {} produced a value that is not finite (learning rate {})",
+        plan.round, facts.1
+    );
     Err(TrainError::Training(detail))
 }
 
@@ -168,7 +171,7 @@ mod tests {
             let (read, meant) = (packed.read["delta"][at], plain.read["delta"][at]);
             let kept = packed.next["lost.delta"][at] + read - meant - lost;
             assert!(kept.abs() < 1e-6, "what is not read is kept");
-            // c_i of what the coordinator reads: -Δ/(K η) of it.
+            // c_i is computed from the decompressed update Δ, as -Δ/(K η).
             let own = packed.next["c"][at] - plain.next["c"][at] + (read - meant) / 0.3;
             assert!(own.abs() < 1e-5, "{own}");
         }

@@ -1,7 +1,8 @@
-//! How good a model is on examples whose classes or numbers are known.
+//! Evaluates classification and regression models on labelled examples.
 //!
-//! A model of numbers is told in the predicted column's own unit, as sums that add up over sites: mean absolute error,
-//! root of the mean squared error, and the share of the variance around the run's mean that the model explains (R²).
+//! Regression metrics are mean absolute error, root mean squared error and R² (the explained fraction of the
+//! variance around the run's mean). Errors are in the unit of the target column. All metrics are sums, so
+//! they can be aggregated across sites.
 
 use super::{Measured, Progress, Report, TrainError, local::training, scores};
 use algorithms::evaluation::{Function, LOSS, Metric, Metrics};
@@ -9,10 +10,10 @@ use data::{DataInfo, Dataset, of_quantity};
 use engine::Model;
 use spec::schema::{Quantity, Schema};
 
-/// Examples in a forward pass; memory depends on it, results do not.
+/// Examples per forward pass. The value affects memory use but not the results.
 const BATCH: usize = 128;
 
-/// Sums over examples, errors and numbers in deviations of the schema.
+/// Sums of regression errors over examples, in units of the schema's standard deviation.
 #[derive(Debug, Default)]
 struct Errors {
     examples: usize,
@@ -34,17 +35,17 @@ impl Errors {
             ("r2", Metric::new(spread - squared, spread)),
         ];
         for (name, metric) in named {
-            // One without a weight, or that diverged, has no value.
+            // Skip a metric that has zero weight or is not finite.
             let _ = metrics.insert(name, metric);
         }
         metrics
     }
 }
 
-/// Measures `w` on the given examples, in batches, one after the other.
+/// Evaluates `w` on the given examples, one batch at a time.
 ///
 /// # Errors
-/// If the model does not suit the examples, or `report` cancels.
+/// Fails if the model does not match the examples or `report` cancels.
 pub fn measure(
     model: &Model,
     examples: &Dataset,

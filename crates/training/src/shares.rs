@@ -1,10 +1,11 @@
-//! Noise that clients add together: an upload leaves the worker as integers with its share of the noise,
-//! and never without.
+//! Distributed noise: each client encodes its upload as integers and adds its share of the noise before
+//! sending it.
 //!
-//! Upload and noise are on disk before they leave, so that nobody sees two noises on one update.
+//! The noised upload is written to disk before it is sent, so the same update is never released with two
+//! different noise samples.
 //!
-//! Where masks are added to them, the integers are not reduced to the ring before they are summed up. Such an upload has
-//! two elements for each of them, since an `f32` holds 24 bits.
+//! With secure aggregation, the integers are not reduced to the ring until they are summed. Each integer is
+//! then stored as two elements, because an `f32` holds only 24 bits exactly.
 
 use super::TrainError;
 use algorithms::{Algorithm, Vectors};
@@ -15,7 +16,7 @@ use privacy::{
 use spec::{RunSpec, SHARES};
 use std::sync::Arc;
 
-/// Turns the uploads of a run into integers with a share of the noise.
+/// Encodes a run's uploads as integers and adds this client's share of the noise.
 #[derive(Debug, Clone)]
 pub struct ShareMaker {
     spec: Arc<RunSpec>,
@@ -24,10 +25,11 @@ pub struct ShareMaker {
 }
 
 impl ShareMaker {
-    /// Makes that of a run, for a model of `length` scalars; `None` if its clients add no noise.
+    /// Creates the encoder for a run whose model has `length` parameters. Returns `None` if the run does not
+    /// use noise shares.
     ///
     /// # Errors
-    /// If no noise keeps what the run promises.
+    /// Fails if no noise level meets the run's privacy guarantee.
     pub fn of(
         spec: &Arc<RunSpec>,
         algorithm: &dyn Algorithm,
@@ -41,8 +43,8 @@ impl ShareMaker {
         Ok(Some(Self { spec: Arc::clone(spec), shares, noise }))
     }
 
-    /// Replaces an upload by its integers with noise. One that has no norm counts as zero: that it has none is
-    /// a fact about the data.
+    /// Replaces an upload with its noised integer encoding. An upload with non-finite values is treated as
+    /// zero, because an error would reveal information about the data.
     pub(super) fn make(&self, upload: &mut Vectors, round: u64, key: &ReleaseKey) -> Result<(), TrainError> {
         let mut whole: Vec<f32> = upload.values().flat_map(|vector| vector.iter().copied()).collect();
         if !algorithms::is_finite(&whole) {
@@ -60,16 +62,17 @@ impl ShareMaker {
     }
 }
 
-/// Lower bits of an integer, which an `f32` holds exactly.
+/// Modulus of an integer's low part, which an `f32` holds exactly.
 const LOW: i64 = 1 << 24;
 
-/// The lower bits of all integers, and behind them the upper ones. No noise of a run reaches the 49th bit.
+/// Returns the low 24 bits of all integers, followed by their high bits. A run's noise never reaches the 49th
+/// bit.
 fn halves(integers: &[i64]) -> Vec<f32> {
     let low = integers.iter().map(|x| x.rem_euclid(LOW) as f32);
     low.chain(integers.iter().map(|x| x.div_euclid(LOW) as f32)).collect()
 }
 
-/// The integers of such an upload.
+/// Reassembles the integers that `halves` split.
 pub(super) fn whole(halves: &[f32]) -> impl Iterator<Item = i64> {
     let (low, high) = halves.split_at(halves.len() / 2);
     low.iter().zip(high).map(|(low, high)| *high as i64 * LOW + *low as i64)

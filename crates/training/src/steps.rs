@@ -1,9 +1,12 @@
-//! The gradients of DP-SGD: records drawn in secret, each one's gradient clipped by itself, exact noise on
-//! the sum, and a denominator that does not tell how many were drawn (Abadi et al. 2016, algorithm 1).
+//! Computes DP-SGD gradients (Abadi et al. 2016, algorithm 1).
 //!
-//! Exact sums of gradients on the grid would cost a pass for each example. So clipped gradients are summed in
-//! `f32` in groups, groups in `f64`, and the sum is rounded to the grid; the noise is enlarged by what
-//! rounding may put between two neighbouring sums (`Grid::loose_variance`).
+//! Records are sampled in secret and each record's gradient is clipped. Exactly sampled noise is added to the
+//! sum, which is divided by the expected batch size so that the actual size stays hidden.
+//!
+//! Summing gradients exactly on the grid would need one pass per example. Instead, clipped gradients are
+//! summed in `f32` within groups, the groups are summed in `f64`, and the total is rounded to the grid. The
+//! noise is increased to cover the rounding difference between two neighbouring sums
+//! (`Grid::loose_variance`).
 
 use super::{LocalNoise, LocalResult, Progress, Report, TrainError, TrainJob, private::failed};
 use crate::{
@@ -22,17 +25,17 @@ use privacy::{
 use rand_chacha::rand_core::Rng;
 use std::sync::Arc;
 
-/// Records of which a sum is made in `f32`; such sums are added up in `f64`.
+/// Number of records whose gradients are summed in `f32`. The group sums are added in `f64`.
 const GROUP: usize = 64;
-/// The vector of a release's streams that throws the coins; noise has 0.
+/// Index of the random stream that samples records. The noise uses stream 0.
 const COINS: u32 = 1;
 
-/// Sampler of the noise on a step.
+/// Sampler for the noise of one step.
 #[derive(Debug, Clone)]
 pub(super) enum StepNoise {
-    /// 32 bits a draw.
+    /// Uses 32 random bits per sample.
     Short(Arc<Short>),
-    /// 64 bits, whatever the variance.
+    /// Uses 64 random bits per sample and supports any variance.
     Long(Arc<Sampler>),
 }
 
@@ -41,26 +44,26 @@ pub(super) enum StepNoise {
 pub struct RecordBound {
     /// Bound on the whole gradient.
     pub norm: f64,
-    /// Whether each of the model's `k` layers is clipped by itself, to `norm / √k`.
+    /// Whether each of the model's `k` layers is clipped separately, to `norm / √k`.
     pub by_layer: bool,
 }
 
-/// A model and the records whose gradients it clips one by one.
+/// A model and its records, from which per-record clipped gradients are computed.
 pub trait ClippedGradients {
-    /// Length of the flat vector.
+    /// Returns the number of model parameters.
     fn parameters(&self) -> usize;
 
-    /// Number of records.
+    /// Returns the number of records.
     fn records(&self) -> usize;
 
-    /// Threads that noise and steps may take.
+    /// Returns the thread limit for adding noise and taking steps.
     fn cores(&self) -> Cores;
 
-    /// Overwrites `sum` by the sum of the gradients of these records at `w`, each clipped to the bound. `false`: one
-    /// of them has no finite gradient, and `sum` is of no use.
+    /// Writes to `sum` the sum of these records' gradients at `w`, each clipped to the bound. Returns `false`
+    /// if a gradient is not finite, in which case `sum` is invalid.
     ///
     /// # Errors
-    /// If the model cannot tell the gradients of single records.
+    /// Fails if the model cannot compute per-record gradients.
     fn clipped_sum(
         &mut self,
         w: &[f32],
@@ -115,11 +118,13 @@ impl ClippedGradients for EngineRecords<'_> {
     }
 }
 
-/// The local run of a private job on these records. Whatever the steps make of the gradients is a function of what
-/// they were paid for. The loss is not, so that nobody learns it.
+/// Performs a local run with DP-SGD.
+///
+/// The steps only post-process noisy gradients that are charged to the privacy budget. The loss is not
+/// charged, so it is never reported.
 ///
 /// # Errors
-/// If the rule asks for what is not paid for, the model fails, or `report` cancels.
+/// Fails if the algorithm needs values that the budget does not cover, the model fails, or `report` cancels.
 pub(crate) fn run_privately(
     job: &TrainJob,
     private: &LocalNoise,
@@ -128,11 +133,11 @@ pub(crate) fn run_privately(
 ) -> Result<LocalResult, TrainError> {
     let TrainJob { spec, plan, .. } = job;
     let Some(due) = spec.local.steps else {
-        return Err(TrainError::Training("`dp_sgd` without `local.steps`".into()));
+        return Err(TrainError::Training("`dp_sgd` requires `local.steps`".into()));
     };
     if plan.start_loss || !matches!(plan.probe, Probe::Here | Probe::Fixed(_)) {
         let kind = &spec.algorithm.kind;
-        return Err(TrainError::Training(format!("`dp_sgd` does not pay for what `{kind}` asks for")));
+        return Err(TrainError::Training(format!("`{kind}` needs values that `dp_sgd` does not protect")));
     }
     let examples = gradients.records();
     let cores = gradients.cores();
@@ -147,7 +152,7 @@ pub(crate) fn run_privately(
     finished(job, local_steps.finish(), examples, 0.0)
 }
 
-/// The steps of one local run.
+/// Produces the noisy gradient for each step of one DP-SGD local run.
 #[derive(Debug)]
 pub struct NoisySteps<'a, G = EngineRecords<'a>> {
     private: &'a LocalNoise,
@@ -155,51 +160,52 @@ pub struct NoisySteps<'a, G = EngineRecords<'a>> {
     grid: Grid,
     bound: RecordBound,
     noise: StepNoise,
-    /// A coin below this says that a record is drawn.
+    /// A record is sampled if its random 64-bit value is below this threshold.
     below: u128,
-    /// Records that a sum is paid for; more are drawn with a probability below 2^-140.
+    /// Maximum batch size that the noise accounts for. A larger sample has probability below 2^-140.
     most: usize,
-    /// The quantum over `q·n`.
+    /// The grid's quantum divided by the expected batch size `q·n`.
     unit: f64,
     step: u64,
-    /// Sum of all groups but the last.
+    /// Gradient sum of all groups except the last.
     sum: Vec<f64>,
-    /// Whether there is no group but the last, and `sum` is of no use.
+    /// Whether `sum` is unused because there is at most one group.
     empty: bool,
 }
 
 impl<'a> NoisySteps<'a> {
-    /// Steps of a built-in model over all records of a worker.
+    /// Creates the DP-SGD steps for a built-in model and all of a worker's records.
     ///
     /// # Errors
-    /// If the noise is out of the sampler's bounds.
+    /// Fails if the noise is outside the sampler's range.
     pub fn new(private: &'a LocalNoise, model: &'a Model, examples: &'a Dataset) -> Result<Self, TrainError> {
         Self::over(private, EngineRecords { model, examples })
     }
 }
 
 impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
-    /// Steps over all records of a worker.
+    /// Creates the DP-SGD steps for any source of clipped gradients.
     ///
     /// # Errors
-    /// If the noise is out of the sampler's bounds.
+    /// Fails if the noise is outside the sampler's range.
     pub fn over(private: &'a LocalNoise, gradients: G) -> Result<Self, TrainError> {
         let plan = private.plan();
         let n = gradients.records();
         let rate = match plan.spec().sampling() {
             Sampling::Everyone => 1.0,
             Sampling::Poisson { rate } => rate.get(),
-            _ => return Err(failed("records are drawn by `poisson` or not at all")),
+            _ => return Err(failed("`dp_sgd` supports only `poisson` and `everyone` sampling")),
         };
         let grid = Grid::new(plan.spec().clip_norm(), plan.dimensions()).map_err(failed)?;
         let expected = rate * n as f64;
-        // A power of two, so that clients with like numbers of records share a sampler.
+        // Round up to a power of two, so that clients with similar record counts share a sampler.
         let most = ((expected + 14.0 * expected.sqrt() + 100.0) as usize).next_power_of_two();
         let slack = grouped_float_slack(most as u64, GROUP as u64);
         let variance = grid.loose_variance(plan.numbers().update_noise, plan.dimensions(), slack);
         let length = gradients.parameters();
         let bound = RecordBound {
-            // Below the norm by more than the rounding of a factor and of its product.
+            // Stay below the norm by more than the rounding error of the clipping factor and its
+            // multiplication.
             norm: grid.norm() * (1.0 - 1.0 / 1_048_576.0),
             by_layer: plan.spec().clipping() == Clipping::PerLayer,
         };
@@ -218,10 +224,10 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
         })
     }
 
-    /// Overwrites `grad` by the noisy mean of the clipped gradients at `w`, of records drawn for this step.
+    /// Samples this step's records and writes the noisy mean of their clipped gradients at `w` to `grad`.
     ///
     /// # Errors
-    /// If the model does not suit the records.
+    /// Fails if the model does not match the records.
     pub fn gradient(&mut self, w: &[f32], grad: &mut [f32]) -> Result<(), TrainError> {
         let release = self.private.key().release(self.step);
         self.step += 1;
@@ -244,7 +250,8 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
         Ok(())
     }
 
-    /// Leaves the sum of the clipped gradients of these records in `sum`, unless `empty`, and `part`.
+    /// Sums the clipped gradients of the sampled records. The total is `part` plus, unless `empty` is set,
+    /// `sum`.
     fn sum_up(&mut self, w: &[f32], drawn: &[usize], part: &mut [f32]) -> Result<(), TrainError> {
         let mut groups = drawn.chunks(GROUP);
         let last = groups.next_back();
@@ -260,10 +267,10 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
         Ok(())
     }
 
-    /// Overwrites `part` by the clipped gradients of these records. A record without a finite gradient counts
-    /// as zero: it must not touch what others add.
+    /// Writes a group's clipped gradient sum to `part`. A record with a non-finite gradient counts as zero,
+    /// and must not affect the other records' contributions.
     fn measure(&mut self, w: &[f32], group: &[usize], part: &mut [f32]) -> Result<(), TrainError> {
-        // A gradient whose squares have a finite sum is finite, and so is the sum of 64 that were clipped.
+        // A gradient with a finite norm is finite, and so is the sum of 64 clipped gradients.
         if self.gradients.clipped_sum(w, group, self.bound, part)? {
             return Ok(());
         }
@@ -285,13 +292,13 @@ impl<'a, G: ClippedGradients> NoisySteps<'a, G> {
     }
 }
 
-/// Noise of one step.
+/// Adds the noise of one step.
 struct Perturbation<'a> {
     release: &'a ReleaseKey,
     grid: &'a Grid,
     noise: &'a StepNoise,
     unit: f64,
-    /// Sum of all groups but the last, if there are more.
+    /// Gradient sum of the earlier groups, if there is more than one group.
     before: Option<&'a Vec<f64>>,
 }
 

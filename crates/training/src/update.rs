@@ -1,19 +1,21 @@
-//! Turns a finished local run into what leaves the worker and what it keeps. The one place that daemons and
-//! simulation share: whatever is done to an update before it is sent is done here.
+//! Turns a completed local run into an uncompressed upload and the next client state.
+//!
+//! The worker daemon and the simulator share this step, which includes clipping and noise.
 
 use super::{TrainError, outgoing::UploadPlan};
 use algorithms::{Algorithm, Finished, LocalRun, MODEL, Vectors, is_finite};
 use std::sync::Arc;
 
-/// Elements that stay in the cache from one look at them to the next.
+/// Block size in elements, small enough to stay in the CPU cache between two passes.
 const BLOCK: usize = 32 * 1024;
 
-/// Upload and next client state of a local run, not packed yet. `seen` gets the upload, vector after vector,
-/// block after block, while it is in the cache. Where an answer must not tell that a local run failed, one that
-/// did counts as zero and leaves the state.
+/// Builds the uncompressed upload and the next client state from a local run.
+///
+/// `seen` is called with each block of each vector while the block is in the CPU cache. If the privacy
+/// mechanism must hide failures, a failed run becomes a zero update and the state is unchanged.
 ///
 /// # Errors
-/// That of the local run, or if a vector is not finite.
+/// Returns the local run's error, or fails if a vector is not finite.
 pub(super) fn finish(
     algorithm: &dyn Algorithm,
     trained: Result<LocalRun, TrainError>,
@@ -38,7 +40,7 @@ pub(super) fn finish(
     protection.close(&mut finished.upload)?;
     for (name, vector) in &finished.upload {
         for block in vector.chunks(BLOCK) {
-            // `seen` comes first: a digest hides the wait for memory, which `is_finite` would not.
+            // Call `seen` first, because hashing hides the memory latency and `is_finite` would not.
             seen(block);
             if !is_finite(block) {
                 return Err(not_finite(name, round, lr));

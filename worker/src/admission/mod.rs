@@ -1,7 +1,8 @@
-//! The one decision on whether this worker does a job, made before any data file is opened.
+//! Decides whether this worker accepts a job, before any data file is opened.
 //!
-//! The verdict is a function of the run file, the worker's configuration and its owner's approvals, so a refusal can be sent in full: it
-//! reveals nothing about the site's records. Whether a budget has room left is decided afterwards, by [`crate::budget`].
+//! The decision depends only on the run file, the worker's configuration and the site owner's approvals. A
+//! refusal therefore reveals nothing about the site's records and can be sent in full. [`crate::budget`]
+//! checks afterwards whether enough privacy budget remains.
 
 use crate::{Config, consent, memory, policy::Policy, secure};
 use privacy::spec::MechanismKind;
@@ -22,7 +23,7 @@ pub enum JobKind {
 }
 
 impl JobKind {
-    /// The job that answers a coordinator's request before a run's first round.
+    /// Returns the kind of job that a coordinator's request before the first round needs.
     pub fn before_first_round(spec: &RunSpec) -> Self {
         if spec.external().is_none() && spec.privacy.is_none() { Self::Schema } else { Self::InitialWeights }
     }
@@ -32,9 +33,9 @@ impl JobKind {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct Refusal {
-    /// Category that the coordinator is given.
+    /// Category that is reported to the coordinator.
     pub reason: DeclineReason,
-    /// The problem and the next step.
+    /// Message that states the problem and the next step.
     pub detail: String,
 }
 
@@ -44,17 +45,17 @@ impl Refusal {
     }
 }
 
-/// A job that may be done.
+/// The result of admitting a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Admitted {
     /// Public key that signed the run file, if the policy requires a signature.
     pub submitter: Option<String>,
 }
 
-/// Decides on a job.
+/// Decides whether to accept a job.
 ///
 /// # Errors
-/// The first rule that forbids it.
+/// Returns the refusal from the first check that fails.
 pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Result<Admitted, Refusal> {
     check_run(config, spec)?;
     config.rules.check(spec, run).map_err(|error| Refusal::new(DeclineReason::Rule, error))?;
@@ -64,15 +65,15 @@ pub fn admit(config: &Config, run: &RunId, spec: &RunSpec, kind: JobKind) -> Res
         JobKind::Training => {}
         JobKind::Evaluation => check_evaluation(config, spec)?,
     }
-    // Last, so that the owner is not asked about a run that would be refused anyway.
+    // Check consent last, so that the owner is not asked about a run that would be refused anyway.
     let consented = consent::check(config, run, spec);
     Ok(Admitted { submitter: consented.map_err(|why| Refusal::new(DeclineReason::Privacy, why))? })
 }
 
-/// The part of [`admit`] that holds for every job of a run, whoever submitted or approved it.
+/// Runs the checks of [`admit`] that apply to every job of a run, regardless of who submitted or approved it.
 ///
 /// # Errors
-/// The first rule that forbids the run.
+/// Returns the refusal from the first check that fails.
 pub fn check_run(config: &Config, spec: &RunSpec) -> Result<(), Refusal> {
     let invalid = |error| Refusal::new(DeclineReason::Spec, error);
     spec.clone().for_coordinator().map_err(invalid)?;
@@ -113,12 +114,13 @@ fn check_options(policy: &Policy, model: &ExternalModel) -> Result<(), Refusal> 
     Ok(())
 }
 
-/// Equality of option values, for which `1` and `1.0` are the same number.
+/// Compares option values, treating `1` and `1.0` as equal.
 fn is_same_value(a: &serde_json::Value, b: &serde_json::Value) -> bool {
     a == b || (a.is_f64() != b.is_f64() && a.as_f64().is_some_and(|number| Some(number) == b.as_f64()))
 }
 
-/// Data with a budget take part only in runs whose noise, added here, covers everything that they influence.
+/// Checks a run on data with a privacy budget. Noise added by this worker must cover every result that the
+/// data influences.
 fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), Refusal> {
     require(spec.charges_workers(), || {
         format!(
@@ -143,13 +145,14 @@ fn check_budgeted(config: &Config, spec: &RunSpec, ledger: &str) -> Result<(), R
     );
     require(!(is_per_record && depends_on_records), || {
         format!(
-            "`{ledger}` has a privacy budget, and under this `data.partition` one record decides where others go; \
+            "`{ledger}` has a privacy budget, and with this `data.partition` one record affects the shards of others; \
              use `iid`, or leave the key out"
         )
     })
 }
 
-/// Refuses local training that is too short to reach the minimum. The size of the data is checked after loading.
+/// Rejects local training with too few steps to reach `policy.min_records`. The size of the data is checked
+/// after loading.
 fn check_records_per_update(policy: &Policy, spec: &RunSpec) -> Result<(), Refusal> {
     let Some(steps) = spec.local.steps.filter(|_| !spec.charges_workers()) else { return Ok(()) };
     // Batches never shrink, so the first round has the fewest records.
@@ -187,7 +190,8 @@ fn check_initial_weights(config: &Config, spec: &RunSpec) -> Result<(), Refusal>
     Err(Refusal::new(DeclineReason::Privacy, detail))
 }
 
-/// Data with a budget never get past this: their runs are private, and private runs have no federated evaluation.
+/// Checks an evaluation job. Data with a privacy budget never passes, because private runs have no federated
+/// evaluation.
 fn check_evaluation(config: &Config, spec: &RunSpec) -> Result<(), Refusal> {
     let masked = secure::admit_evaluation(spec, config.secure.as_ref());
     masked.map_err(|why| Refusal::new(DeclineReason::Secure, why))?;

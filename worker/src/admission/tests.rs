@@ -1,4 +1,4 @@
-//! Each rule of admission, on configurations whose data files do not exist.
+//! Tests each admission check, using configurations whose data files do not exist.
 
 use super::{JobKind::*, *};
 
@@ -15,7 +15,7 @@ fn site(keys: &str) -> Config {
     toml::from_str(&format!("name = 'w'\n{keys}\n{WARD}")).unwrap()
 }
 
-/// A run of a linear model on `ward`; `data` continues its `[data]` section.
+/// Builds a run of a linear model on `ward`. `data` is appended to its `[data]` section.
 fn run(keys: &str, data: &str) -> RunSpec {
     let text =
         format!("name = 'r'\nrounds = 2\nmodel.kind = 'linear'\n{keys}\n[data]\nname = 'ward'\n{data}");

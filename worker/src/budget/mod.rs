@@ -1,12 +1,13 @@
-//! Admits whole runs to a worker's privacy ledgers, so that a run either finishes or spends nothing.
+//! Reserves privacy budget for whole runs, so that a run either can finish or spends nothing.
 //!
-//! A run reserves all of its rounds before the first. Reservations and the rule of each budget are kept in
-//! `ledger/plans.json`; the ledgers themselves hold only what was released.
+//! A run reserves all of its rounds before the first. Reservations and each budget's accounting rule are
+//! stored in `ledger/plans.json`. The ledgers record only actual releases.
 //!
-//! Later runs are chosen after earlier results were seen, so a budget needs a rule that is valid under adaptive
-//! composition. The rule is fixed before anything is released, from the first run. Normally it is a Rényi filter at the
-//! order that suits that run (Feldman and Zrnic 2021). If the first run fits only under the tightest accountant, that
-//! accountant watches the budget and only the same mechanism may follow, which makes the schedule a fixed one.
+//! Later runs are chosen after earlier results were seen, so a budget needs a rule that is valid under
+//! adaptive composition. The rule is chosen from the first run, before anything is released. Normally it is a
+//! Rényi filter at the order that suits that run (Feldman and Zrnic 2021). If the first run fits only under
+//! the tightest accountant, that accountant enforces the budget. Later runs must then use the same mechanism,
+//! which keeps the schedule non-adaptive.
 
 use crate::{
     Config,
@@ -30,13 +31,13 @@ use std::{
 const FILE: &str = "plans.json";
 /// A run that has sent no job for this many seconds loses its reservation to other runs.
 const RESERVATION_SECONDS: u64 = 24 * 3600;
-/// Shortest time between two renewals of a reservation, which spares most rounds a write.
+/// Minimum interval in seconds between renewals of a reservation, so that most rounds need no write.
 const RENEWAL_SECONDS: u64 = 3600;
 
-/// What a run will cost this worker.
+/// The privacy cost of a run for this worker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RunCost {
-    /// Cost of one round, with the limit that the run file sets itself as its only gate, if it sets one.
+    /// Cost of one round. Its only gate is the run file's own limit, if it sets one.
     pub round: Payment,
     /// Rounds in which the worker may have to take part.
     pub rounds: u64,
@@ -56,14 +57,15 @@ pub struct Budgets {
 /// Content of `plans.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Plans {
-    /// Ledgers whose names a run chose, in a release that allowed it. They count against every custom model.
+    /// Ledgers that were named by a run, which an earlier release allowed. Their spending counts against
+    /// every custom model.
     inherited: BTreeSet<String>,
     ledgers: BTreeMap<String, LedgerPlan>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct LedgerPlan {
-    /// Resets of the ledger when this was written; a later reset voids it.
+    /// The ledger's reset count when this plan was written. A later reset invalidates the plan.
     resets: u64,
     rule: Option<BudgetRule>,
     reservations: BTreeMap<String, Reservation>,
@@ -73,7 +75,7 @@ struct LedgerPlan {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct BudgetRule {
     gate: Gate,
-    /// The only mechanism and sampling that the gate is valid for; absent: any.
+    /// The only mechanism and sampling that the gate is valid for. `None` allows any.
     only: Option<Event>,
 }
 
@@ -82,7 +84,7 @@ struct BudgetRule {
 struct Reservation {
     event: Event,
     rounds: u64,
-    /// Limits that the run file sets, which later runs must leave room in.
+    /// Limits set by the run file. Later runs must not cause them to be exceeded.
     gates: Vec<Gate>,
     /// Unix time of the last renewal.
     renewed: u64,
@@ -112,10 +114,11 @@ impl Budgets {
         Ok(Self { ledgers, limits: config.budgets.clone(), plans, file })
     }
 
-    /// Reserves all rounds of a run, unless they are reserved. `now` is Unix time.
+    /// Reserves budget for all rounds of a run, unless it is already reserved. `now` is Unix time.
     ///
     /// # Errors
-    /// [`LedgerFault::Refused`] if they do not fit, with what is spent and how many rounds would.
+    /// Returns [`LedgerFault::Refused`] if the run exceeds the budget. The message gives the amount spent and
+    /// how many rounds would fit.
     pub fn reserve(&mut self, cost: &RunCost, now: u64) -> Result<(), LedgerFault> {
         let Payment { dataset, run, event, gates, .. } = &cost.round;
         let is_reserved =
@@ -125,7 +128,7 @@ impl Budgets {
                 self.ledgers.carry_over(from, dataset)?;
             }
         }
-        // Refuses another unit or adjacency.
+        // Reject a run whose privacy unit or adjacency differs from the ledger's.
         self.ledgers.admit(&Payment { gates: Vec::new(), ..cost.round.clone() })?;
         let empty = Journal::open(dataset, cost.round.unit, cost.round.adjacency);
         let journal = self.ledgers.journal(dataset).unwrap_or(&empty);
@@ -157,22 +160,24 @@ impl Budgets {
         self.save(plans)
     }
 
-    /// Whether one more round of a reserved run fits: one that is repeated with new noise was not reserved.
+    /// Checks that one more round of a reserved run fits the budget. A round that is repeated with new noise
+    /// is not covered by the reservation.
     ///
     /// # Errors
-    /// [`LedgerFault::Refused`] if it does not.
+    /// Returns [`LedgerFault::Refused`] if the round does not fit.
     pub fn admit_round(&self, round: &Payment) -> Result<(), LedgerFault> {
         self.ledgers.admit(&self.with_budget(round))
     }
 
-    /// Charges a round durably, unless the release with this digest was charged. Returns the ε of the ledger at `delta`.
+    /// Durably charges a round, unless the release with this digest was already charged. Returns the ledger's
+    /// ε at `delta`.
     ///
     /// # Errors
-    /// If there is no room for it, or the disk does not take the line; then it must not leave.
+    /// Fails if the budget is insufficient or the ledger cannot be written. The upload must then not be sent.
     pub fn pay(&mut self, cost: &RunCost, digest: &str, delta: f64, now: u64) -> Result<f64, LedgerFault> {
         let round = &cost.round;
         if !self.ledgers.is_paid(round, digest) {
-            // An upload can outlive a restart, and with it the budget that it was admitted under.
+            // A pending upload can survive a restart that changed the budget, so check the reservation again.
             self.reserve(cost, now)?;
             self.ledgers.pay(&self.with_budget(round), digest)?;
         }
@@ -180,10 +185,10 @@ impl Budgets {
         Ok(journal.map_or(0.0, |journal| report::epsilon(journal.ledger(), delta, 1).epsilon))
     }
 
-    /// Frees what a run has reserved and not spent.
+    /// Frees a run's unspent reservation.
     ///
     /// # Errors
-    /// If that cannot be written; the reservation then lapses later.
+    /// Fails if the change cannot be written. The reservation then expires later.
     pub fn release(&mut self, run: &str) -> Result<(), LedgerFault> {
         let mut plans = self.plans.clone();
         for plan in plans.ledgers.values_mut() {
@@ -192,7 +197,7 @@ impl Budgets {
         if plans == self.plans { Ok(()) } else { self.save(plans) }
     }
 
-    /// The stored plan of a ledger, without what a reset, a new budget or time has voided.
+    /// Returns a ledger's stored plan, without the parts invalidated by a reset, a new budget or expiry.
     fn current_plan(&self, journal: &Journal, budget: Option<Budget>, now: u64) -> LedgerPlan {
         let resets = journal.resets();
         let stored = self.plans.ledgers.get(journal.dataset());
@@ -227,7 +232,7 @@ impl Budgets {
 }
 
 impl Reservation {
-    /// Cost of the rounds that the run has not been charged for; `None` if there are none.
+    /// Returns the cost of the run's uncharged rounds, or `None` if there are none.
     fn remaining(&self, journal: &Journal, run: &str) -> Option<Event> {
         let rounds = NonZeroU64::new(self.rounds.saturating_sub(journal.rounds(run)))?;
         Some(Event { count: self.event.count.saturating_mul(rounds), ..self.event.clone() })
@@ -235,7 +240,8 @@ impl Reservation {
 }
 
 impl LedgerPlan {
-    /// Whether `whole`, the cost of the run `wanted`, fits on top of what is spent and what other runs have reserved.
+    /// Checks that `whole`, the cost of the run `wanted`, fits on top of past spending and other runs'
+    /// reservations.
     fn check(&self, journal: &Journal, wanted: &Reservation, whole: &Event) -> Result<(), String> {
         let spent = |gate: &Gate| describe_spent(journal.dataset(), journal.ledger(), gate.budget.delta());
         if let Some(BudgetRule { gate, only: Some(only) }) = &self.rule
@@ -262,7 +268,7 @@ impl LedgerPlan {
         else {
             return Ok(());
         };
-        // The gate counts single applications, of which a round of DP-SGD has one for each step.
+        // The gate counts applications of the mechanism, and a DP-SGD round has one per step.
         let fit = gate.rounds(&ledger, &wanted.event).unwrap_or(0) / wanted.event.count;
         ledger.record(whole.clone()).map_err(|error| error.to_string())?;
         let reserved = if self.reservations.is_empty() {
@@ -294,12 +300,13 @@ impl LedgerPlan {
 }
 
 impl BudgetRule {
-    /// The rule for a ledger that has none. `whole` is the cost of the run that asks.
+    /// Chooses the rule for a ledger that has none. `whole` is the total cost of the requesting run.
     fn choose(budget: Budget, ledger: &Ledger, whole: &Event) -> Result<Self, LedgerFault> {
         let filter = |measure| Self { gate: Gate { budget, rule: Rule::Filter { measure } }, only: None };
         let fallback = Measure::of(budget).map_err(|error| LedgerFault::Refused(error.to_string()))?;
         let empty = Ledger::new(ledger.unit(), ledger.adjacency());
-        // The first release was chosen before any result was seen; the run that asks now may not have been.
+        // Use the first release, which was chosen before any result was seen. The requesting run may be
+        // adaptive.
         if let Some(first) = ledger.events().first() {
             return Ok(filter(order_for_whole_budget(budget, &empty, first).unwrap_or(fallback)));
         }
@@ -311,7 +318,7 @@ impl BudgetRule {
     }
 }
 
-/// The Rényi order that is best if releases like `event` use up the budget.
+/// Returns the best Rényi order for a budget that is spent entirely on releases like `event`.
 fn order_for_whole_budget(budget: Budget, empty: &Ledger, event: &Event) -> Option<Measure> {
     let step = Event { count: NonZeroU64::MIN, ..event.clone() };
     let gate = Gate { budget, rule: Rule::Schedule { accountant: Some(Accountant::Rdp) } };

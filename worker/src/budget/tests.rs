@@ -1,4 +1,4 @@
-//! Whole runs against a budget, on real ledger files.
+//! Tests budget reservation for whole runs, using real ledger files.
 
 use super::*;
 use privacy::{Adjacency, Mechanism, NoiseMultiplier, Probability, Sampling, Unit};

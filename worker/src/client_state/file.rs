@@ -1,8 +1,8 @@
-//! The file of one client state: magic and version, a JSON header with names and lengths, the
-//! elements as little-endian `f32`, BLAKE3 over all of it.
+//! File format of the client state: magic bytes and version, a JSON header with names and lengths, the
+//! elements as little-endian `f32`, and a BLAKE3 checksum of everything before it.
 //!
-//! Read as if an enemy had written it: the size of the file bounds every allocation, and a file that
-//! is damaged, of a newer version or of another worker is an error that says so.
+//! The reader treats the file as untrusted. The file size bounds every allocation. A file that is corrupt,
+//! has a newer version or belongs to another worker gives a specific error.
 
 use super::{Durable, Facts, Pending};
 use algorithms::Vectors;
@@ -15,40 +15,40 @@ use std::{
 
 const MAGIC: &[u8; 16] = b"starling-state\r\n";
 const VERSION: u32 = 1;
-/// Largest header: names and lengths of a handful of vectors.
+/// Maximum header size in bytes. The header only lists the names and lengths of a few vectors.
 const HEADER_BYTES: u32 = 1 << 20;
 const DIGEST_BYTES: u64 = 32;
 
-/// Owner of a state: a worker, in a run, with an algorithm.
+/// The worker, run and algorithm that a client state belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Owner {
-    /// The worker.
+    /// Worker name.
     pub worker: String,
-    /// The run.
+    /// Run id.
     pub run: String,
     /// The algorithm's name.
     pub algorithm: String,
 }
 
-/// Why a file is no client state that can be used.
+/// Error in reading a client state file.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// The file holds no client state, or a damaged one.
+    /// The file is corrupt or is not a client state.
     #[error("damaged: {0}")]
     Damaged(String),
-    /// Written by a newer program.
+    /// The file has an unsupported format version.
     #[error("version {0}, this program reads version {VERSION}")]
     Version(u32),
     /// The state belongs to another worker, run or algorithm.
     #[error("it belongs to {found}, expected {expected}")]
     Foreign {
-        /// Owner that the file names.
+        /// Owner recorded in the file.
         found: String,
-        /// Owner whose state was looked for.
+        /// Owner that the caller expected.
         expected: String,
     },
 }
@@ -77,10 +77,10 @@ fn shapes(vectors: &Vectors) -> Vec<(String, u64)> {
     vectors.iter().map(|(name, vector)| (name.clone(), vector.len() as u64)).collect()
 }
 
-/// Writes a state.
+/// Serialises a client state.
 ///
 /// # Errors
-/// Those of the writer.
+/// Returns the writer's errors.
 pub fn write(to: &mut impl Write, owner: &Owner, durable: &Durable) -> io::Result<()> {
     let pending = durable.pending.as_ref().map(|pending| PendingHeader {
         round: pending.round,
@@ -109,15 +109,15 @@ pub fn write(to: &mut impl Write, owner: &Owner, durable: &Durable) -> io::Resul
     to.write_all(hasher.finalize().as_bytes())
 }
 
-/// Reads a state from a file of `size` bytes.
+/// Reads a client state from a file of `size` bytes.
 ///
 /// # Errors
-/// If it cannot be read, is damaged, of a newer version or another owner's.
+/// Fails if the file is unreadable or corrupt, has a newer version, or belongs to another owner.
 pub fn read(from: &mut impl Read, size: u64, owner: &Owner) -> Result<Durable, FileError> {
     let mut input = Input { from, hasher: blake3::Hasher::new(), left: size };
     let magic: [u8; 16] = input.array("its first bytes")?;
     if &magic != MAGIC {
-        return Err(FileError::Damaged("it does not start as a client state does".into()));
+        return Err(FileError::Damaged("it is not a client state file".into()));
     }
     let version = u32::from_le_bytes(input.array("its version")?);
     if version != VERSION {
@@ -155,7 +155,7 @@ fn describe(owner: &Owner) -> String {
 struct Input<'a, R> {
     from: &'a mut R,
     hasher: blake3::Hasher,
-    /// Bytes of the file that were not read.
+    /// Number of bytes that remain to be read.
     left: u64,
 }
 
@@ -281,7 +281,7 @@ mod tests {
         #[test]
         fn any_bytes_never_panic(data in prop::collection::vec(any::<u8>(), 0..256), size in 0_u64..512) {
             prop_assert!(read(&mut &data[..], size, &owner()).is_err());
-            // Behind a good start, where lengths are read.
+            // Keep a valid prefix, so that the random bytes reach the header parser.
             let mut file = bytes();
             file.truncate(24);
             file.extend(&data);

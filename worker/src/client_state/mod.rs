@@ -1,10 +1,9 @@
-//! State that a worker keeps between rounds, and when it may believe it.
+//! Client state that a worker keeps between rounds, and the rules for committing it.
 //!
-//! SCAFFOLD's `c_i` and FedDyn's `h_i` have a counterpart in the coordinator's state. If one side
-//! counts a round and the other does not, the limit of the run is biased for ever, so the next state
-//! is *pending* until the coordinator says that it has durably counted the round, and a round that is
-//! tried again sends the bytes that it sent before. State that does not fit what the coordinator has
-//! counted is never trained on.
+//! SCAFFOLD's `c_i` and FedDyn's `h_i` have counterparts in the coordinator's state. If only one side applies
+//! a round, the run is permanently biased. The next state therefore stays *pending* until the coordinator
+//! confirms that it has durably aggregated the update, and a retried round resends the same bytes. The worker
+//! never trains on state that disagrees with the coordinator's record.
 
 mod file;
 mod store;
@@ -19,73 +18,74 @@ use algorithms::{
 use proto::digest::Digest;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Numbers that go with an upload.
+/// Metadata that is sent with an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
-    /// Training examples: the worker's weight.
+    /// Number of training examples, used as the worker's aggregation weight.
     pub examples: u64,
-    /// Local steps taken.
+    /// Number of local steps.
     pub steps: u32,
     /// Learning rate used.
     pub lr: f32,
-    /// Mean training loss over the steps; not a number where nobody knows it.
+    /// Mean training loss over the steps, or NaN if it is unknown.
     #[serde(deserialize_with = "number_or_unknown")]
     pub train_loss: f64,
-    /// Seconds of training.
+    /// Training time in seconds.
     pub seconds: f64,
 }
 
-/// JSON has `null` in the place of what is not a number.
+/// Deserialises a number, reading `null` as NaN because JSON cannot represent NaN.
 fn number_or_unknown<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or(f64::NAN))
 }
 
-/// An upload that was made and not confirmed, and the state that it leads to.
+/// An upload that the coordinator has not confirmed yet, with the client state that follows if it is
+/// accepted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pending {
-    /// The round.
+    /// Round number.
     pub round: u64,
-    /// Digest of everything that the upload is a function of (`Assignment::basis`).
+    /// Digest of all inputs that the upload depends on (`Assignment::basis`).
     pub basis: Digest,
-    /// Facts that go with the upload.
+    /// Metadata that is sent with the upload.
     pub facts: Facts,
-    /// BLAKE3 of the payload.
+    /// BLAKE3 digest of the payload.
     pub digest: Digest,
-    /// The payload.
+    /// Vectors to upload.
     pub upload: Vectors,
-    /// The whole client state if the round counts.
+    /// The complete client state to adopt if the update is aggregated.
     pub next: Vectors,
 }
 
 /// The client state of one run.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Durable {
-    /// The state that the coordinator's state agrees with; empty: zero.
+    /// Committed state, which is consistent with the coordinator's. An empty map means all zeros.
     pub state: Vectors,
-    /// The last round that counted.
+    /// Last round in which this worker's update was aggregated.
     pub round: Option<u64>,
-    /// Upload that waits for confirmation.
+    /// Upload that is awaiting confirmation.
     pub pending: Option<Pending>,
 }
 
-/// Ways to serve an assignment.
+/// How to handle an assignment, given the client state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// Train from `state`.
     Train,
-    /// The upload of this round exists: offer the same bytes.
+    /// This round's upload already exists, so resend the same bytes.
     Offer,
-    /// The coordinator has counted this round already.
+    /// The coordinator has already aggregated this worker's update for the round.
     Counted,
-    /// Our state is not the one that the coordinator's state agrees with.
+    /// The local state disagrees with the coordinator's record.
     Lost {
-        /// The last round that our state contains.
+        /// Last round that the local state includes.
         ours: Option<u64>,
     },
 }
 
 impl Durable {
-    /// A round was committed. Returns whether anything changed.
+    /// Applies or discards the pending upload after `round` is committed. Returns whether anything changed.
     pub fn closed(&mut self, round: u64, included: bool) -> bool {
         match self.pending.take() {
             Some(pending) if pending.round == round => {
@@ -101,12 +101,15 @@ impl Durable {
         }
     }
 
-    /// Round `round` is assigned, and `committed` is the last of our rounds that was counted.
-    /// `stateful`: whether the algorithm keeps client state; if not, nothing can be lost.
+    /// Reconciles the state with an assignment for `round` and returns what to do.
+    ///
+    /// `committed` is the last round in which the coordinator aggregated this worker's update. If `stateful`
+    /// is false, the algorithm has no client state that could be lost.
     pub fn assigned(&mut self, round: u64, basis: Digest, committed: Option<u64>, stateful: bool) -> Verdict {
         match self.pending.take() {
             Some(pending) if Some(pending.round) == committed => self.promote(pending),
-            // The same round of another basis: the coordinator was set back, these bytes mean nothing.
+            // Keep the upload only if its basis matches. Another basis means that the coordinator was rolled
+            // back.
             Some(pending) if pending.round == round && pending.basis == basis => self.pending = Some(pending),
             _ => {}
         }
@@ -120,8 +123,8 @@ impl Durable {
         }
     }
 
-    /// Every worker of the run begins with an empty state, except for what is this worker's alone. An upload of this
-    /// basis was made after that.
+    /// Clears the algorithm's state when the run resets all clients, but keeps the personalised parts. A
+    /// pending upload with this `basis` was made after the reset and is kept.
     pub fn begin_anew(&mut self, basis: Digest) {
         self.pending.take_if(|pending| pending.basis != basis);
         self.state.retain(|name, _| [PERSONAL, OWN, OWN_BUFFERS].contains(&name.as_str()));
@@ -159,7 +162,7 @@ pub(crate) mod tests {
         Digest::of(&round.to_le_bytes())
     }
 
-    /// Round 4 counted, round 6 pending.
+    /// Returns a state with round 4 committed and round 6 pending.
     pub(crate) fn durable() -> Durable {
         Durable { state: vectors("c", 4.0), round: Some(4), pending: Some(pending(6)) }
     }

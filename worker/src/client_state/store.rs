@@ -1,7 +1,6 @@
-//! The state directory: one file for each run whose algorithm keeps client state, one lock.
+//! Stores client state in the locked state directory, with one file for each run that needs one.
 //!
-//! At every instant there is the old state or the new one. A file that cannot be read stays as it is, for its owner to
-//! look at.
+//! Files are replaced atomically. An unreadable file is left in place for the site owner to inspect.
 
 use super::{Durable, FileError, Owner, file};
 use crate::WorkerError;
@@ -15,31 +14,31 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// State of a finished run is kept for so long.
+/// Retention period for the state of a finished run.
 const ASIDE: Duration = Duration::from_hours(30 * 24);
-/// Extension of its file.
+/// File extension for the state of a finished run.
 const FINISHED: &str = "finished";
 
-/// Why the client state of a run cannot be used or kept.
+/// Error in loading or saving a run's client state.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The file cannot be used.
+    /// The state file cannot be read or is invalid.
     #[error(
         "client state {}: {error}; put the right file back, or cancel the run and start a new one (training on \
          without it would bias the run for ever)", path.display()
     )]
     Read {
-        /// The file.
+        /// Path of the state file.
         path: PathBuf,
-        /// Why.
+        /// Underlying error.
         error: FileError,
     },
-    /// The state could not be written; nothing was uploaded.
+    /// The state could not be written, so nothing was uploaded.
     #[error("client state {} cannot be written: {error}", path.display())]
     Write {
-        /// The file.
+        /// Path of the state file.
         path: PathBuf,
-        /// Why.
+        /// Underlying error.
         error: io::Error,
     },
 }
@@ -47,7 +46,7 @@ pub enum StateError {
 #[derive(Debug, Default)]
 struct Record {
     durable: Durable,
-    /// Owner of the file; `None`: the algorithm keeps no client state, and nothing is written.
+    /// Owner to record in the file. `None` if the state is not persisted.
     owner: Option<Owner>,
 }
 
@@ -61,10 +60,10 @@ pub struct States {
 }
 
 impl States {
-    /// Opens a state directory and keeps others out of it until dropped.
+    /// Opens a state directory and locks it until the value is dropped.
     ///
     /// # Errors
-    /// If it cannot be created, or another process uses it.
+    /// Fails if the directory cannot be created or another process uses it.
     pub fn open(dir: &Path, worker: &WorkerName) -> Result<Self, WorkerError> {
         let runs = dir.join("runs");
         fs::create_dir_all(&runs).map_err(|error| WorkerError::StateDir {
@@ -74,7 +73,7 @@ impl States {
         let lock = lock(dir)?;
         files::remove_partial(&runs).map_err(|error| WorkerError::StateDir {
             path: dir.to_owned(),
-            problem: format!("what a crash left there cannot be removed: {error}"),
+            problem: format!("partial files from a crash cannot be removed: {error}"),
         })?;
         Ok(Self { runs, worker: worker.clone(), records: BTreeMap::new(), _lock: lock })
     }
@@ -84,7 +83,7 @@ impl States {
         &self.worker
     }
 
-    /// The state of a run; from its file at the first time if `stateful`.
+    /// Returns a run's state. If `stateful`, the first call loads it from disk.
     pub fn get(&mut self, run: &RunId, algorithm: &str, stateful: bool) -> Result<&mut Durable, StateError> {
         if !self.records.contains_key(run) {
             let record = if stateful { self.read(run, algorithm)? } else { Record::default() };
@@ -93,14 +92,16 @@ impl States {
         Ok(&mut self.records.entry(run.clone()).or_default().durable)
     }
 
-    /// The upload of a run that waits for confirmation.
+    /// Returns the vectors of the run's pending upload, or an empty map.
     pub fn upload(&self, run: &RunId) -> Vectors {
         let pending = self.records.get(run).and_then(|record| record.durable.pending.as_ref());
         pending.map(|pending| pending.upload.clone()).unwrap_or_default()
     }
 
-    /// Writes the state of a run to disk, if its algorithm keeps any. What could not be written is
-    /// forgotten: an upload that is not on disk must not be offered, the next assignment reads the file.
+    /// Writes a run's state to disk, if it is persisted.
+    ///
+    /// On failure the in-memory state is discarded, because an upload that is not on disk must not be sent.
+    /// The next assignment reloads the file.
     pub fn save(&mut self, run: &RunId) -> Result<(), StateError> {
         let Some(Record { durable, owner: Some(owner) }) = self.records.get(run) else { return Ok(()) };
         let path = self.path(run);
@@ -111,9 +112,9 @@ impl States {
         written.map_err(|error| StateError::Write { path, error })
     }
 
-    /// A round was committed: settles what is in memory, and on disk.
+    /// Applies a committed round to the state in memory and on disk.
     ///
-    /// A run that is not in memory is settled by its next assignment, which says the same.
+    /// A run that is not loaded is reconciled by its next assignment, which carries the same information.
     pub fn closed(&mut self, run: &RunId, round: u64, included: bool) -> Result<bool, StateError> {
         let Some(record) = self.records.get_mut(run) else { return Ok(false) };
         let changed = record.durable.closed(round, included);
@@ -123,14 +124,14 @@ impl States {
         Ok(changed)
     }
 
-    /// The run is over for good.
+    /// Deletes the state of a run that has ended permanently.
     pub fn forget(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
         let path = self.path(run);
         absent_is_fine(fs::remove_file(&path)).map_err(|error| StateError::Write { path, error })
     }
 
-    /// The run is finished. Its state is kept for [`ASIDE`], since the run may be extended.
+    /// Archives the state of a finished run for [`ASIDE`], because the run may be extended.
     pub fn put_aside(&mut self, run: &RunId) -> Result<(), StateError> {
         self.records.remove(run);
         let path = self.path(run);
@@ -144,7 +145,7 @@ impl States {
             .map_err(|error| StateError::Write { path, error })
     }
 
-    /// Removes what was put aside too long ago.
+    /// Deletes archived states whose retention period has passed.
     fn drop_old(&self, now: SystemTime) -> io::Result<()> {
         for entry in fs::read_dir(&self.runs)? {
             let path = entry?.path();
@@ -186,10 +187,10 @@ fn absent_is_fine(done: io::Result<()>) -> io::Result<()> {
     done.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Keeps others out of a state directory until dropped.
+/// Locks a state directory until the returned file is dropped.
 ///
 /// # Errors
-/// If it does not exist, or another process uses it.
+/// Fails if the directory does not exist or another process uses it.
 pub fn lock(dir: &Path) -> Result<File, WorkerError> {
     let fail = |problem: String| WorkerError::StateDir { path: dir.to_owned(), problem };
     let lock = File::options().create(true).truncate(false).write(true).open(dir.join("lock"));
@@ -266,7 +267,7 @@ mod tests {
     fn what_the_disk_did_not_take_is_not_believed() {
         let dir = tempfile::tempdir().unwrap();
         let mut states = filled(dir.path());
-        // Without its folder the write fails, whoever runs the test.
+        // Removing the folder makes the write fail, even for root.
         let (runs, away) = (dir.path().join("runs"), dir.path().join("away"));
         fs::rename(&runs, &away).unwrap();
         states.get(&run(), "scaffold", true).unwrap().pending = Some(pending(7));

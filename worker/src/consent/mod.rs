@@ -1,9 +1,13 @@
-//! The site owner's consent to runs: `policy.submitters` requires a signature, and `policy.runs = "approved"` requires
-//! the owner's approval.
+//! The site owner's consent to runs. `policy.submitters` requires a signature, and `policy.runs = "approved"`
+//! requires the owner's approval.
 //!
-//! [`check`] enforces both for every job, whatever the coordinator has offered. `verdict` decides, `store` keeps
-//! requests and decisions in the state directory, `offers` answers the coordinator, `review` serves the owner's
-//! commands, and `summary` explains a run to the owner.
+//! [`check`] enforces both for every job, whether or not the coordinator sent an offer. The submodules are:
+//!
+//! * `verdict`: the consent rules.
+//! * `store`: requests and decisions in the state directory.
+//! * `offers`: answers to the coordinator.
+//! * `review`: the owner's commands.
+//! * `summary`: a description of a run for the owner.
 
 mod offers;
 mod review;
@@ -28,7 +32,7 @@ use verdict::{Verdict, decide};
 /// Sent instead of a [`StoreError`], which names paths of the site.
 const STORE_FAILED: &str = "this worker cannot read or write its owner's approvals; its log has the details";
 
-/// Whether the owner requires approval or a signature.
+/// Returns whether the owner requires approval or a signature.
 pub fn is_required(config: &Config) -> bool {
     let policy = config.policy.as_ref();
     policy.is_some_and(|policy| policy.runs == AllowedRuns::Approved || !policy.submitters.is_empty())
@@ -102,7 +106,8 @@ fn consider(
     })
 }
 
-/// Stores a request. One that the owner may be reading keeps its id when the coordinator only completes the run.
+/// Stores a request. If the coordinator has only filled in derived settings, the request keeps its id,
+/// because the owner may be reviewing it.
 fn keep_request(store: &Store, new: Request, verdict: &Verdict) -> Result<(), StoreError> {
     let Some(old) = store.request(&new.run).filter(|old| covers(&old.spec, &new.spec)) else {
         store.save_request(&new)?;

@@ -1,5 +1,5 @@
-//! Answers to the coordinator's offers: one at once, and another whenever the owner decides. Every method blocks on
-//! the state directory.
+//! Answers the coordinator's run offers: immediately, and again whenever the owner decides. Every method does
+//! blocking I/O on the state directory.
 
 use super::{
     Origin, consider,
@@ -20,7 +20,7 @@ use std::{
     sync::Arc,
 };
 
-/// Offers that are remembered, as many as there can be requests.
+/// Maximum number of tracked offers, equal to the limit on stored requests.
 const OFFERS_MAX: usize = super::store::REQUESTS_MAX;
 
 /// The offers of the current session.
@@ -30,7 +30,7 @@ pub(crate) struct Offers {
     store: Store,
     /// The version of each run's offer, if the owner's decision can change the answer to it.
     versions: BTreeMap<RunId, u64>,
-    /// The decisions that were last seen.
+    /// Last observed version of each decision file.
     decisions: BTreeMap<RunId, FileVersion>,
 }
 
@@ -41,12 +41,13 @@ impl Offers {
         Self { config, store, versions: BTreeMap::new(), decisions }
     }
 
-    /// Does the work and returns the events for the session.
+    /// Handles one consent work item and returns the resulting session events.
     pub(crate) fn handle(&mut self, work: ConsentWork) -> Vec<Event> {
         match work {
             ConsentWork::Connected => self.versions.clear(),
             ConsentWork::Offered(offer) => return vec![Event::Answered(self.answer(*offer))],
-            // An older coordinator fails a run that is declined. It stays listed, to be approved and resumed.
+            // An older coordinator fails a run that is declined. Keep the request, so that the run can be
+            // approved and resumed.
             ConsentWork::Ended(run) if !self.versions.contains_key(&run) => {}
             ConsentWork::Ended(run) => self.drop_request(&run),
         }
@@ -68,7 +69,7 @@ impl Offers {
                 self.versions.insert(run.clone(), version);
                 consider(&self.config, &run, &spec, signature, Origin::Offer)
             }
-            // The owner is not asked in vain.
+            // The configuration forbids the run, so do not ask the owner.
             Err(reason) => {
                 tracing::warn!(%run, reason, "the run is refused");
                 self.drop_request(&run);
@@ -87,7 +88,7 @@ impl Offers {
 
     /// Returns the events that follow from the owner's decisions since the last call.
     pub(crate) fn poll(&mut self) -> Vec<Event> {
-        // Jobs and offers report a folder that cannot be read.
+        // Ignore an unreadable folder here. Jobs and offers report it.
         let Ok(current) = self.store.decision_versions() else { return Vec::new() };
         let before = std::mem::replace(&mut self.decisions, current);
         let runs = before.keys().chain(self.decisions.keys());
@@ -103,7 +104,7 @@ impl Offers {
             let verdict = consider(&self.config, run, &request.spec, request.signature, Origin::Offer);
             events.push(Event::Answered(wire(run, *version, verdict)));
         } else if is_approved && !request.is_offered {
-            // A coordinator that sends no offers asks a worker again when it reconnects.
+            // Force a reconnect, which makes a coordinator that sends no offers repeat its job.
             events.push(Event::Lost(format!("run {run} was approved, and the coordinator has to ask again")));
         }
         events

@@ -11,20 +11,20 @@ use proto::{names::RunId, spec::RunSpec};
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// A request as its owner reviews it.
+/// A request to join a run, as shown to the site owner.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Review {
     /// Identifies the run together with its exact settings.
     pub id: String,
-    /// The run.
+    /// Run id.
     pub run: RunId,
     /// Whether the site takes part.
     pub state: ReviewState,
-    /// Time at which the request arrived, in seconds since 1970.
+    /// Time at which the request arrived, in Unix seconds.
     pub received: u64,
     /// The signer, if the run has a valid signature.
     pub submitter: Option<Submitter>,
-    /// The run's settings. Their texts are untrusted.
+    /// The run's settings. Strings in them are untrusted.
     pub spec: RunSpec,
 }
 
@@ -40,7 +40,7 @@ pub enum ReviewState {
 }
 
 impl ReviewState {
-    /// The state in one word.
+    /// Returns the state as a lower-case word.
     pub fn label(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -59,7 +59,7 @@ pub struct Submitter {
     pub listed: bool,
 }
 
-/// Why requests cannot be listed or decided on.
+/// Error in listing requests or recording a decision.
 #[derive(Debug, thiserror::Error)]
 pub enum ReviewError {
     /// The worker asks for no consent, so a decision would have no effect.
@@ -80,7 +80,8 @@ pub enum ReviewError {
         .0.escape_debug()
     )]
     Unknown(String),
-    /// A run was named, whose settings may have changed since the owner read them.
+    /// A run id was given instead of a request id. The run's settings may have changed since the owner read
+    /// them.
     #[error(
         "`{0}` is a run's id, which does not identify its settings; give the request id that `starling worker pending` \
          shows"
@@ -91,7 +92,7 @@ pub enum ReviewError {
     Store(#[from] StoreError),
 }
 
-/// The requests of active runs and the owner's decisions, oldest first.
+/// Lists the requests of active runs and the owner's decisions, oldest first.
 pub fn list(config: &Config) -> Result<Vec<Review>, ReviewError> {
     let mut reviews: Vec<Review> = load(config)?.into_iter().map(|(_, review)| review).collect();
     reviews.sort_by(|a, b| (a.received, &a.run).cmp(&(b.received, &b.run)));
@@ -123,7 +124,7 @@ fn record_decision(config: &Config, id: &str, is_approved: bool) -> Result<Revie
     Ok(Review { state: decided(is_approved), ..review })
 }
 
-/// Requests that no decision applies to, followed by the decisions.
+/// Loads the requests that have no applicable decision, followed by the decided ones.
 fn load(config: &Config) -> Result<Vec<(Request, Review)>, ReviewError> {
     if !is_required(config) {
         return Err(ReviewError::NotRequired);

@@ -14,14 +14,14 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-/// Most requests that are kept: four times a coordinator's default limit on active runs.
+/// Maximum number of stored requests: four times a coordinator's default limit on active runs.
 pub(super) const REQUESTS_MAX: usize = 256;
-/// Most bytes of all requests together.
+/// Maximum total size of the stored requests in bytes.
 const REQUESTS_BYTES: u64 = 16 * MESSAGE_BYTES as u64;
 /// Hexadecimal digits of a request's id. With fewer, a coordinator could search for two runs with the same id.
 const ID_DIGITS: usize = 32;
 
-/// A file of the owner's consent cannot be used.
+/// Error in reading or writing a consent file.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {source}", path.display())]
 pub struct StoreError {
@@ -37,7 +37,7 @@ pub(super) struct Request {
     pub(super) signature: Option<RunSignature>,
     /// Whether it came as an offer. Older coordinators send only jobs.
     pub(super) is_offered: bool,
-    /// Seconds since 1970.
+    /// Arrival time in Unix seconds.
     pub(super) received: u64,
 }
 
@@ -52,7 +52,8 @@ impl Request {
         Self { run: run.clone(), spec: spec.clone(), signature, is_offered, received }
     }
 
-    /// A hash of the run's id and specification, by which the owner approves exactly what was shown.
+    /// Returns a hash of the run's id and specification. The owner approves this id, and thus exactly what
+    /// was shown.
     pub(super) fn id(&self) -> String {
         let mut id = Digest::of(format!("{}\n{}", self.run, self.spec.to_json()).as_bytes()).to_string();
         id.truncate(ID_DIGITS);
@@ -67,10 +68,10 @@ pub(super) struct Decision {
     pub(super) request: Request,
 }
 
-/// Changes whenever a file is replaced: its time of modification and its inode.
+/// A file's modification time and inode, which change whenever it is replaced.
 pub(super) type FileVersion = (SystemTime, u64);
 
-/// The files of one worker.
+/// The consent files of one worker.
 #[derive(Debug, Clone)]
 pub(super) struct Store {
     state_dir: PathBuf,
@@ -88,12 +89,13 @@ impl Store {
         }
     }
 
-    /// The stored request of a run. An unreadable one counts as absent, and the next offer or job replaces it.
+    /// Reads a run's stored request. An unreadable file counts as absent, and the next offer or job replaces
+    /// it.
     pub(super) fn request(&self, run: &RunId) -> Option<Request> {
         read(&file(&self.requests, run)).ok().flatten()
     }
 
-    /// All requests. Unlike [`Self::request`], it reports a file that cannot be read.
+    /// Reads all requests. Unlike [`Self::request`], this fails on an unreadable file.
     pub(super) fn requests(&self) -> Result<Vec<Request>, StoreError> {
         read_all(&self.requests)
     }
@@ -106,7 +108,7 @@ impl Store {
         read_all(&self.decisions)
     }
 
-    /// The version of each run's decision, to notice changes without reading the files.
+    /// Returns the version of each decision file, to detect changes without reading the files.
     pub(super) fn decision_versions(&self) -> Result<BTreeMap<RunId, FileVersion>, StoreError> {
         Ok(entries(&self.decisions)?.into_iter().map(|(run, metadata)| (run, version(&metadata))).collect())
     }
@@ -141,7 +143,8 @@ impl Store {
         let path = file(folder, run);
         let write = || {
             let owner = fs::metadata(&self.state_dir)?;
-            // Only root may give a file away, and any other user writes its own state directory.
+            // Only root may change a file's owner. Any other user is writing to their own state directory, so
+            // errors are ignored.
             let (user, group) = (Some(owner.uid()), Some(owner.gid()));
             if !folder.is_dir() {
                 fs::create_dir_all(folder)?;
@@ -188,7 +191,7 @@ fn read_all<T: DeserializeOwned>(folder: &Path) -> Result<Vec<T>, StoreError> {
     entries(folder)?.iter().filter_map(|(run, _)| read(&file(folder, run)).transpose()).collect()
 }
 
-/// The runs that have a file in a folder. Partly written files have other names.
+/// Lists the runs that have a file in `folder`. Partially written files have other names and are skipped.
 fn entries(folder: &Path) -> Result<Vec<(RunId, fs::Metadata)>, StoreError> {
     let listing = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entry = |entry: fs::DirEntry| {

@@ -1,7 +1,8 @@
-//! A run in plain language for the site owner: what it would read, and what would leave the site.
+//! Describes a run in plain language for the site owner: the data it would read and what would leave the
+//! site.
 //!
-//! The sentences follow from the run file and the configuration; no data file is opened. Every text from the run file
-//! is quoted and escaped, so that it cannot pass for a sentence of this program.
+//! The text depends only on the run file and the configuration, and no data file is opened. Strings from the
+//! run file are quoted and escaped, so that they cannot be mistaken for Starling's own output.
 
 use super::verdict::{asks_for_scores, asks_for_weights};
 use crate::Config;
@@ -12,18 +13,18 @@ use privacy::{
 };
 use proto::spec::{ModelSpec, RunSpec, schema::Content};
 
-/// Characters that are shown of a name, and of a custom model's options.
+/// Maximum characters shown of a name and of a custom model's options.
 const NAME_CHARS: usize = 100;
 const OPTIONS_CHARS: usize = 2_000;
 
-/// What a run would do at this site, as sentences that are safe to print on a terminal.
+/// A description of a run's effect on this site, in sentences that are safe to print on a terminal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     /// The model and the algorithm.
     pub trains: String,
-    /// What the run would read.
+    /// Data that the run would read.
     pub reads: Vec<String>,
-    /// What would leave the site.
+    /// Information that would leave the site.
     pub sends: Vec<String>,
 }
 
@@ -88,7 +89,7 @@ fn reads(config: &Config, spec: &RunSpec) -> Vec<String> {
     lines
 }
 
-/// A column of the run's schema, with its name in the site's table if the owner has mapped it.
+/// Formats a schema column, adding its local name if the owner has mapped it.
 fn column_name(name: &str, keys: Option<&TableKeys>) -> String {
     match keys.and_then(|keys| keys.columns.get(name)) {
         Some(local) => format!("{} (your {})", quote(name), quote(local)),
@@ -96,7 +97,7 @@ fn column_name(name: &str, keys: Option<&TableKeys>) -> String {
     }
 }
 
-/// The columns of a table that a run without a schema can reach.
+/// Describes the table columns that a run without a schema can read.
 fn open_columns(keys: &TableKeys) -> [String; 2] {
     let list = |names: &[String]| names.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ");
     let allowed =
@@ -172,7 +173,7 @@ fn updates(spec: &RunSpec) -> String {
     format!("A model update in each of up to {rounds}, from {work}.")
 }
 
-/// What hides a single update from the coordinator.
+/// Describes how a single update is protected from the coordinator.
 fn protection(spec: &RunSpec) -> String {
     let noise = if spec.has_local_noise() {
         "This worker adds noise before an update leaves."
@@ -212,7 +213,7 @@ fn guarantee(spec: &RunSpec, privacy: &PrivacySpec) -> String {
     format!("Differential privacy for {unit}: {amount} at δ = {:e} over the whole run.", privacy.delta())
 }
 
-/// The ε of a whole run, for the mechanisms in which it does not depend on the model's size.
+/// Computes the ε of a whole run, for mechanisms in which it does not depend on the model's size.
 fn epsilon_of_multiplier(spec: &RunSpec, privacy: &PrivacySpec) -> Option<f64> {
     use MechanismKind::{CentralGaussian, DpSgd, LocalGaussian};
     if !matches!(privacy.mechanism(), CentralGaussian | DpSgd | LocalGaussian) {

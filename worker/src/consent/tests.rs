@@ -1,4 +1,4 @@
-//! Consent on a real state directory: what is approved, what a signature covers, and what the owner is shown.
+//! Tests approvals, signatures and run summaries, using a real state directory.
 
 use super::*;
 use crate::{

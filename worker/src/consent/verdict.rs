@@ -1,4 +1,4 @@
-//! The decisions on consent, as pure functions of the policy, the run and the owner's decision.
+//! Consent rules, as pure functions of the policy, the run and the owner's decision.
 
 use super::store::Decision;
 use crate::{
@@ -11,15 +11,15 @@ use proto::{approval::covers, limits::SIGNED_SPEC_BYTES, spec::RunSpec, v1::RunS
 /// Whether the site takes part in a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It does. `submitter` is the listed key that has signed the run.
+    /// The site takes part. `submitter` is the listed key that signed the run.
     Accepted { submitter: Option<SubmitterKey> },
     /// The owner has to decide.
     Pending,
-    /// It does not. The reason is sent to the coordinator.
+    /// The site does not take part. The reason is sent to the coordinator.
     Refused(String),
 }
 
-/// The key that has signed `spec`, or the run file that `spec` completes.
+/// Returns the key that signed `spec`, or that signed the run file from which `spec` was completed.
 pub(super) fn signer(spec: &RunSpec, signature: &RunSignature) -> Option<SubmitterKey> {
     let key: SubmitterKey = signature.key.parse().ok()?;
     let is_valid =
@@ -57,7 +57,7 @@ pub(super) fn check_signature(
     }
 }
 
-/// Applies the owner's decision to a run whose signature is in order.
+/// Applies the owner's decision to a run that has passed the signature check.
 pub(super) fn decide(
     policy: &Policy,
     spec: &RunSpec,
@@ -76,18 +76,18 @@ pub(super) fn decide(
     }
 }
 
-/// Whether the run's file lets a coordinator ask workers for scores.
+/// Returns whether the run file allows the coordinator to request scores from workers.
 pub(super) fn asks_for_scores(spec: &RunSpec) -> bool {
     spec.evaluation.federated && spec.evaluation.every > 0
 }
 
-/// Whether the run's file lets a coordinator ask a worker for the initial weights.
+/// Returns whether the run file allows the coordinator to request initial weights from a worker.
 pub(super) fn asks_for_weights(spec: &RunSpec) -> bool {
     spec.external().is_some_and(|model| model.tensors.is_empty())
 }
 
-/// The refusal of a job that its own run file does not call for. Such a job would release something that the owner
-/// was not shown and the submitter did not sign.
+/// Returns a refusal if the job's own run file does not call for the job. Such a job would release something
+/// that the owner was not shown and the submitter did not sign.
 pub(crate) fn unplanned_job(command: &Command) -> Option<Command> {
     let (run, round, what) = match command {
         Command::Assign(job) if job.round >= job.spec.rounds => (&job.run, job.round, "this round"),

@@ -1,4 +1,4 @@
-//! Counts of what a worker does, for the metrics that it tells itself.
+//! Activity counters for the worker's own metrics endpoint.
 
 use crate::{
     Config,
@@ -16,16 +16,16 @@ use std::{
     },
 };
 
-/// Deeds of a worker since it was started.
+/// Counters of a worker's activity since it started.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    /// The certificate that it shows, once it has one.
+    /// The worker's client certificate, once it has one.
     pub(super) certificate: OnceLock<Arc<Current>>,
     sessions: AtomicU64,
     trainings: AtomicU64,
     evaluations: AtomicU64,
     declined: AtomicU64,
-    /// Providers that it may ask, and the directory that holds their budgets.
+    /// Names of the configured providers. Their query budgets are stored in `state_dir`.
     providers: Vec<String>,
     state_dir: PathBuf,
 }
@@ -41,11 +41,11 @@ impl Activity {
         self.providers.iter().filter_map(used).collect()
     }
 
-    /// Counts what the session machine has decided.
+    /// Updates the counters for an action of the session state machine.
     pub(super) fn note(&self, action: &Action) {
         let counter = match action {
             Action::Up => &self.sessions,
-            // The members of a private run may be a secret that its promise rests on.
+            // Do not count private runs, whose privacy guarantee may rely on participation being secret.
             Action::Begin(_, Work::Train(assignment)) if assignment.spec.privacy.is_none() => &self.trainings,
             Action::Begin(_, Work::Evaluate(_)) => &self.evaluations,
             Action::Send(Say::Decline { .. }) => &self.declined,
@@ -54,7 +54,7 @@ impl Activity {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Metrics for Prometheus.
+    /// Renders the metrics in Prometheus format.
     pub(super) fn metrics(&self, connected: bool) -> String {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         metrics::of_worker(&view::Worker {

@@ -1,4 +1,4 @@
-//! The session's stream: opened, read until it ends, and what is said on it in the wire's words.
+//! Opens and reads the session's gRPC stream, and converts outgoing messages to protobuf.
 
 use super::{Tagged, jobs::Described, witness::Witness};
 use crate::{
@@ -21,7 +21,8 @@ use std::sync::{
 use tokio::{sync::mpsc, task::spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Holds one connection until it is lost, and says so. Each part of a message that has come sets `is_arriving`.
+/// Runs one connection until it ends, then reports the loss. Sets `is_arriving` whenever part of a message
+/// arrives.
 pub(super) async fn hold(
     route: Route,
     queue: mpsc::Receiver<WorkerMessage>,
@@ -50,7 +51,7 @@ async fn talk(
     let _ = events.send((Some(id), Event::Opened)).await;
     let mut messages = fleet.session(ReceiverStream::new(queue)).await.map_err(failed)?.into_inner();
     while let Some(message) = messages.message().await.map_err(failed)? {
-        // It is whole, and a sign of life itself.
+        // The message is complete and now counts as a heartbeat itself.
         is_arriving.store(false, Ordering::Relaxed);
         if witness.hear(&message) {
             let witness = Arc::clone(witness);
@@ -58,10 +59,10 @@ async fn talk(
         }
         let command = match message::read(message) {
             Ok(Some(command)) => command,
-            // Whatever it was, it was a sign of life.
+            // An ignored message still shows that the coordinator is alive.
             Ok(None) => Command::Heartbeat,
             Err(error) => {
-                tracing::warn!(%error, "ignored");
+                tracing::warn!(%error, "ignoring an invalid message from the coordinator");
                 Command::Heartbeat
             }
         };
@@ -70,7 +71,7 @@ async fn talk(
     Ok(())
 }
 
-/// Translates what the session says into a message of the wire.
+/// Converts an outgoing session message to protobuf.
 pub(super) fn wire(
     say: &Say,
     config: &Config,
@@ -103,7 +104,7 @@ pub(super) fn wire(
     WorkerMessage { body: Some(body) }
 }
 
-/// Rounds heard of, and whether there are keys that go with the end of their run.
+/// Lists the rounds seen in each run, and whether this worker holds keys that it deletes when the run ends.
 fn heard(config: &Config, witness: &Witness) -> Vec<v1::HeardRun> {
     let mut heard = witness.heard();
     if config.secure.is_some() {
@@ -114,7 +115,7 @@ fn heard(config: &Config, witness: &Witness) -> Vec<v1::HeardRun> {
     heard
 }
 
-/// Optional features of this worker. It masks updates only with its owner's secret.
+/// Lists this worker's optional features. Masking is available only if the owner has configured a secret.
 fn capabilities(config: &Config) -> Vec<String> {
     let masks = config.secure.as_ref().map(|_| MASKS);
     let offers = consent::is_required(config).then_some(OFFERS);

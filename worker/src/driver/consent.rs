@@ -14,11 +14,11 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval},
 };
 
-/// Work that may wait for the disk.
+/// Capacity of the queue of consent work.
 const QUEUE: usize = 512;
 /// How often the state directory is checked for new decisions.
 const POLL: Duration = Duration::from_millis(250);
-/// Time after which a coordinator has repeated the offers of all its active runs in a new session.
+/// Time allowed for a coordinator to repeat the offers of all its active runs in a new session.
 const OFFERS_DUE: Duration = Duration::from_secs(30);
 
 /// Starts the task if the owner requires approval or a signature. It ends when the sender is dropped.

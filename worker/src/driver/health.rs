@@ -1,7 +1,8 @@
-//! The worker's own `grpc.health.v1`, for whoever watches its machine: whether its session is up. On the same port,
-//! `/metrics` for Prometheus, over HTTP/1.1.
+//! Serves `grpc.health.v1`, which reports whether the worker's session is up, and Prometheus `/metrics` over
+//! HTTP/1.1 on the same port.
 //!
-//! It follows what the transfers follow, so it cannot say anything else than what the worker does.
+//! The status comes from the same watch channel that the transfers use, so it always matches the worker's
+//! behaviour.
 
 use super::activity::Activity;
 use crate::{ConfigError, transfer::Live};
@@ -12,15 +13,16 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{service::Routes, transport::Server};
 
-/// The services that health is told of, the empty name being the whole.
+/// Services with a health status. The empty name stands for the whole server.
 const SERVICES: [&str; 2] = ["", "starling.v1.Worker"];
-/// Calls at the same time on one connection: a watch for each service, and some checks.
+/// Maximum concurrent calls per connection, enough for one watch per service and a few checks.
 const CALLS: u32 = 16;
 
-/// Answers on `address` until the handle is dropped: SERVING while a session is up, and how much was done.
+/// Serves health and metrics on `address` until the handle is dropped. The status is SERVING while a session
+/// is up.
 ///
 /// # Errors
-/// If the address cannot be listened on.
+/// Fails if the address cannot be bound.
 pub(super) async fn serve(
     address: SocketAddr,
     line: watch::Receiver<Option<Live>>,
@@ -44,10 +46,10 @@ pub(super) async fn serve(
     let both = async move {
         let (served, ()) = tokio::join!(serving, follow(line, told));
         if let Err(error) = served {
-            tracing::error!(%error, "health is not served any more");
+            tracing::error!(%error, "the health endpoint has stopped");
         }
     };
-    tracing::info!(%address, "health is served");
+    tracing::info!(%address, "serving health and metrics");
     Ok(AbortOnDropHandle::new(tokio::spawn(both)))
 }
 

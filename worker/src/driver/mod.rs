@@ -1,7 +1,7 @@
-//! Sockets, clocks and threads around the session machine.
+//! Runs the session state machine with real sockets, timers and threads.
 //!
-//! One task drives the machine; one holds the connection; one works on jobs. All of them end with the
-//! driver. Nothing here decides anything: what an event means is the machine's business.
+//! One task drives the state machine, one holds the connection, and one executes jobs. All of them end with
+//! the driver. The driver makes no protocol decisions, which belong to the state machine.
 
 mod activity;
 mod connection;
@@ -51,20 +51,19 @@ use training::{
 };
 use witness::Witness;
 
-/// A stopping worker waits so long for the step that is being computed and the state that is being
-/// written.
+/// Time that a stopping worker waits for the current training step and any write of client state.
 const GRACE: Duration = Duration::from_secs(10);
-/// Events of tasks that wait for the machine.
+/// Capacity of the queue of events for the state machine.
 const EVENTS: usize = 64;
 
-/// An event, and the connection that it comes from if it comes from one.
+/// An event and the id of the connection that produced it, if any.
 type Tagged = (Option<u64>, Event);
 
-/// Serves a coordinator with the training engine until `shutdown` completes.
+/// Runs a worker with the built-in engine until `shutdown` completes.
 ///
 /// # Errors
-/// If the configuration or the state directory cannot be used, or the coordinator and this program
-/// cannot work together. A coordinator that cannot be reached is no error: the worker keeps trying.
+/// Fails if the configuration or the state directory is unusable, or if the coordinator and the worker are
+/// incompatible. An unreachable coordinator is not an error, because the worker keeps retrying.
 pub async fn run_with_engine(config: Config, shutdown: impl Future<Output = ()>) -> Result<(), WorkerError> {
     let starting = config.clone();
     let started = spawn_blocking(move || Trainers::start(&starting, None)).await;
@@ -72,10 +71,10 @@ pub async fn run_with_engine(config: Config, shutdown: impl Future<Output = ()>)
     run(config, Box::new(trainers), shutdown).await
 }
 
-/// Serves a coordinator with a model of the caller's, which run files name `model`, until `shutdown` completes.
+/// Runs a worker with a custom model until `shutdown` completes. Run files refer to the model as `model`.
 ///
 /// # Errors
-/// Fails as [`run_with_engine`] does.
+/// Same as [`run_with_engine`].
 pub async fn run_with_model(
     config: Config,
     model: &str,
@@ -86,10 +85,10 @@ pub async fn run_with_model(
     run(config, Box::new(trainer), shutdown).await
 }
 
-/// Serves a coordinator with any trainer until `shutdown` completes.
+/// Runs a worker with any trainer until `shutdown` completes.
 ///
 /// # Errors
-/// Fails as [`run_with_engine`] does.
+/// Same as [`run_with_engine`].
 pub async fn run(
     config: Config,
     trainer: Box<dyn Train>,
@@ -98,10 +97,10 @@ pub async fn run(
     run_on(config, trainer, Arc::new(Outward::from_environment()), shutdown).await
 }
 
-/// Runs as [`run`] does, over sockets from somewhere else than the operating system.
+/// Runs a worker like [`run`], opening its connections with `dial`.
 ///
 /// # Errors
-/// Fails as [`run_with_engine`] does.
+/// Same as [`run_with_engine`].
 pub async fn run_on(
     config: Config,
     trainer: Box<dyn Train>,
@@ -119,7 +118,7 @@ pub async fn run_on(
     work.await
 }
 
-/// Behind a pointer: the whole worker would be compiled anew for each program that starts one.
+/// Boxes the worker's future, so that it is not compiled again for every caller.
 fn start(
     config: Config,
     trainer: Box<dyn Train>,
@@ -165,7 +164,7 @@ async fn run_until(
     let offer = |offer: Offer| v1::ModelOffer { name: offer.name, can: offer.can };
     let models = trainer.offers().into_iter().map(offer).collect();
     let descriptions = Descriptions::new(&config);
-    // Texts are read for it.
+    // Listing the data sets reads text files, so it runs on a blocking thread.
     let asked = descriptions.clone();
     let described = spawn_blocking(move || asked.names()).await;
     let described = described.map_err(|error| WorkerError::Internal(error.to_string()))?;
@@ -209,37 +208,37 @@ struct Connection {
     id: u64,
     out: mpsc::Sender<WorkerMessage>,
     task: AbortHandle,
-    /// Whether a part of a message has come since a timer fired last.
+    /// Whether part of a message has arrived since the last timer fired.
     is_arriving: Arc<AtomicBool>,
 }
 
 struct Driver {
     config: Arc<Config>,
-    /// Models that each greeting offers.
+    /// Custom models that each hello message offers.
     models: Vec<v1::ModelOffer>,
-    /// Data sets of which it tells what they look like.
+    /// Data sets that the worker can describe.
     described: Described,
     route: Route,
     session: Session,
     activity: Arc<Activity>,
-    /// Memory of committed rounds, for the coordinator.
+    /// Record of committed rounds, which lets the coordinator detect a rollback.
     witness: Arc<Witness>,
     line: watch::Sender<Option<Live>>,
     events: mpsc::Sender<Tagged>,
     orders: mpsc::Sender<Order>,
-    /// Work for secure aggregation; `None`: the worker cannot mask.
+    /// Queue for secure aggregation work. `None` if the worker cannot mask.
     secure: Option<SecureOrders>,
-    /// Work for the owner's consent; `None`: the owner requires neither approval nor a signature.
+    /// Queue for consent work. `None` if the owner requires neither approval nor a signature.
     consent: Option<mpsc::Sender<ConsentWork>>,
     tasks: JoinSet<()>,
     connection: Option<Connection>,
-    /// Connections opened so far.
+    /// Number of connections opened so far.
     opened: u64,
     job: Option<(JobId, CancellationToken)>,
     timers: BTreeSet<(Time, Token)>,
-    /// Frames of vectors that had arrived when a timer fired last.
+    /// Number of vector frames that had arrived when the last timer fired.
     frames: u64,
-    /// Events that actions led to at once.
+    /// Events that resulted directly from actions and are waiting to be handled.
     own: VecDeque<Event>,
     began: Instant,
 }
@@ -262,7 +261,7 @@ impl Driver {
             }
             let timer = self.timers.first().copied();
             let due = self.began + timer.map_or(Duration::ZERO, |(at, _)| at);
-            // Messages before timers: a coordinator whose sign of life has arrived is not dead.
+            // Handle messages before timers, so that a queued heartbeat prevents a timeout.
             let event = tokio::select! {
                 biased;
                 () = stop.cancelled() => Event::Stop,
@@ -288,8 +287,8 @@ impl Driver {
         }
     }
 
-    /// Takes arriving vectors, and parts of a long message, for a sign of life: on a slow line the coordinator's
-    /// heartbeats wait behind them.
+    /// Treats incoming vector data or part of a long message as a heartbeat. On a slow link, the real
+    /// heartbeats are queued behind that data.
     fn listen(&mut self) {
         let frames = self.line.borrow().as_ref().map_or(0, |live| live.vectors.frames());
         let has_vectors = std::mem::replace(&mut self.frames, frames) < frames;
@@ -318,7 +317,7 @@ impl Driver {
                 if let Some(connection) = &self.connection
                     && connection.out.try_send(message).is_err()
                 {
-                    self.own.push_back(Event::Lost("it takes no messages any more".into()));
+                    self.own.push_back(Event::Lost("the connection no longer accepts messages".into()));
                 }
             }
             Action::Arm { token, at } => {
@@ -328,7 +327,7 @@ impl Driver {
                 let cancel = CancellationToken::new();
                 self.job = Some((id, cancel.clone()));
                 if self.orders.try_send(Order { id, work, cancel }).is_err() {
-                    tracing::error!("a second job was begun before the first had ended");
+                    tracing::error!("a second job was started before the first had ended");
                 }
             }
             Action::Cancel(id) => {
@@ -343,7 +342,9 @@ impl Driver {
             }
             Action::Consent(work) => {
                 if self.consent.as_ref().is_some_and(|consent| consent.try_send(work).is_err()) {
-                    self.own.push_back(Event::Lost("it offers runs faster than they can be stored".into()));
+                    self.own.push_back(Event::Lost(
+                        "the coordinator offers runs faster than they can be stored".into(),
+                    ));
                 }
             }
             Action::Log(Level::Info, text) => {
@@ -382,7 +383,7 @@ impl Driver {
         }
     }
 
-    /// Lets the running job come to its end: it was cancelled, or writes client state.
+    /// Waits for the running job to finish. It has been cancelled or is writing client state.
     async fn finish(self) {
         let Self { orders, secure, consent, events, line, mut tasks, witness, .. } = self;
         tasks.spawn_blocking(move || witness.save());
@@ -394,7 +395,7 @@ impl Driver {
     }
 }
 
-/// A task ended: aborted or done is as it should be, a panic is a bug.
+/// Converts a task's panic into an error. Normal completion and abortion are expected.
 fn sound(ended: Result<(), JoinError>) -> Result<(), WorkerError> {
     match ended {
         Err(error) if error.is_panic() => Err(WorkerError::Internal(error.to_string())),

@@ -1,4 +1,4 @@
-//! Progress reports: often enough to tell slow from stuck, seldom enough not to matter.
+//! Rate-limited progress reports, which let the coordinator distinguish a slow worker from a stuck one.
 
 use crate::transfer::Line;
 use proto::{
@@ -13,30 +13,32 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// Reports are at least so far apart, and so far from the start of their job: a shorter job is not reported.
+/// Minimum interval between reports, and from the start of a job to its first report. Shorter jobs send none.
 const APART: Duration = Duration::from_millis(250);
-/// A phase in which nothing was done for so long has come to a standstill, where reports come by the clock.
+/// Timer-driven reports stop after this long without progress.
 const STANDSTILL: Duration = Duration::from_mins(5);
 
-/// Reports one phase of one round.
+/// Reports the progress of one phase of a round.
 pub(super) struct Reporter {
     line: Line,
     run: RunId,
     round: u64,
     phase: Phase,
     last: Instant,
-    /// Time at which something was done last, where reports come by the clock.
+    /// Time of the last progress, if reports are timer-driven.
     moved: Option<watch::Sender<Instant>>,
 }
 
 impl Reporter {
-    /// Reports a phase of the job that `began` then.
+    /// Creates a reporter for one phase of a job that started at `began`.
     pub(super) fn new(line: &Line, run: &RunId, round: u64, phase: Phase, began: Instant) -> Self {
         Self { line: line.clone(), run: run.clone(), round, phase, last: began, moved: None }
     }
 
-    /// Says from now on that the phase goes on, and nothing else, where nobody may learn how much is due. That is said by
-    /// the clock: reports that follow steps could be counted. Ends with the handle.
+    /// Switches to timer-driven reports that only show that the phase is still running, until the handle is
+    /// dropped.
+    ///
+    /// Use this when the number of steps is secret, because reports that follow the steps could be counted.
     pub(super) fn keep_to_clock(&mut self) -> AbortOnDropHandle<()> {
         let (moved, last) = watch::channel(Instant::now());
         self.moved = Some(moved);
@@ -51,7 +53,7 @@ impl Reporter {
         }))
     }
 
-    /// Says how far the phase is, unless it was just said or nobody listens: a report may be lost.
+    /// Reports progress on a best-effort basis. Skips the report if one was just sent or there is no session.
     pub(super) fn report(&mut self, done: u64, due: u64) {
         if let Some(moved) = &self.moved {
             moved.send_replace(Instant::now());
@@ -73,7 +75,7 @@ impl Reporter {
             due,
         };
         if let Some(live) = &*self.line.0.borrow()
-            // Heartbeats go first: a queue that fills up is theirs.
+            // Leave half of the queue free for heartbeats.
             && live.out.capacity() > SESSION_QUEUE / 2
         {
             let _ = live.out.try_send(WorkerMessage { body: Some(Body::Progress(progress)) });

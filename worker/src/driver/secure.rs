@@ -1,7 +1,8 @@
-//! Steps of secure aggregation, beside the running job: a helper that trains for hours still votes.
+//! Handles secure aggregation steps concurrently with the running job, so that a helper can vote during long
+//! training.
 //!
-//! One task answers the coordinator. Jobs share its keys and commitments, and learn from it whether the members of their
-//! round were accepted: without that no update leaves.
+//! One task answers the coordinator. Jobs share its keys and commitments, and wait for it to accept their
+//! round's masking group before they send an update.
 
 use super::{jobs::Ended, witness::Witness};
 use crate::{
@@ -26,26 +27,26 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// Steps that may wait. One that is not taken is asked for again when the worker connects.
+/// Capacity of the queue of steps. A dropped step is requested again when the worker reconnects.
 const STEPS: usize = 64;
 
-/// The last round of each run whose members were told, and whether they were accepted.
+/// For each run, the last round whose masking group was announced, and whether the group was accepted.
 type Met = BTreeMap<RunId, (u64, bool)>;
 
-/// Keys and commitments, as jobs see them.
+/// A job's handle to the secure aggregation keys and commitments.
 #[derive(Debug, Clone)]
 pub(super) struct Masking {
     rounds: Arc<Mutex<SecureRounds>>,
     met: watch::Receiver<Met>,
 }
 
-/// Way from the driver to the desk.
+/// Sends secure aggregation work from the driver to the responder task.
 pub(super) struct SecureOrders {
     met: Arc<watch::Sender<Met>>,
     steps: mpsc::Sender<SecureWork>,
 }
 
-/// Answers the coordinator.
+/// The task that answers the coordinator's secure aggregation requests.
 pub(super) struct SecureDesk {
     rounds: Arc<Mutex<SecureRounds>>,
     met: Arc<watch::Sender<Met>>,
@@ -54,7 +55,7 @@ pub(super) struct SecureDesk {
     pieces: Pieces,
 }
 
-/// Opens keys and commitments, if the worker's owner has a secret for them.
+/// Opens the keys and commitments. Returns `None` if the owner has not configured secure aggregation.
 pub(super) fn open(
     config: &Config,
     line: &Line,
@@ -72,19 +73,19 @@ pub(super) fn open(
 }
 
 impl SecureOrders {
-    /// Passes work on, in order.
+    /// Forwards work to the responder, preserving its order.
     pub(super) fn give(&self, work: SecureWork) {
         if let SecureWork::Assigned { run } = &work {
-            // At once: the job that begins next looks here.
+            // Clear an earlier rejection immediately, because the next job checks it when it starts.
             self.met.send_modify(|met| met.retain(|of, (_, accepted)| of != run || *accepted));
         } else if self.steps.try_send(work).is_err() {
-            tracing::warn!("more steps of secure aggregation at once than can be taken: one is left out");
+            tracing::warn!("the queue of secure aggregation steps is full, so one step was dropped");
         }
     }
 }
 
 impl Masking {
-    /// Works with keys and commitments on a thread that may block.
+    /// Runs `work` with the keys and commitments on a blocking thread.
     pub(super) async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut SecureRounds) -> Result<T, SecureFault> + Send + 'static,
@@ -92,15 +93,16 @@ impl Masking {
         blocking(&self.rounds, work).await.ok_or(Ended::Cancelled)?.map_err(Ended::from)
     }
 
-    /// Waits until the members of a round are accepted. If they are not, the coordinator knows.
+    /// Waits until a round's masking group is accepted. If it is rejected, the responder notifies the
+    /// coordinator.
     pub(super) async fn accepted(&mut self, run: &RunId, round: u64) -> Result<(), Ended> {
         let is_told = |met: &Met| met.get(run).is_some_and(|(told, _)| *told == round);
         let met = self.met.wait_for(is_told).await.map_err(|_| Ended::Cancelled)?;
         if met[run].1 { Ok(()) } else { Err(Ended::Cancelled) }
     }
 
-    /// A token that is also cancelled when the members of the round are refused, so that nobody trains in vain; for as
-    /// long as the handle lives.
+    /// Returns a child token that is also cancelled if the round's masking group is rejected, which avoids
+    /// wasted training. The watch ends when the handle is dropped.
     pub(super) fn unless_refused(
         &self,
         run: &RunId,
@@ -126,19 +128,20 @@ impl From<SecureFault> for Ended {
     }
 }
 
-/// Runs on a thread that may block; `None`: the runtime is shutting down, or there is a bug that was logged.
+/// Runs `work` on a blocking thread. Returns `None` if the runtime is shutting down or `work` panicked, which
+/// is logged.
 async fn blocking<T: Send + 'static>(
     rounds: &Arc<Mutex<SecureRounds>>,
     work: impl FnOnce(&mut SecureRounds) -> T + Send + 'static,
 ) -> Option<T> {
     let rounds = Arc::clone(rounds);
-    // What counts is on the disk, so that a step that has panicked leaves nothing half done here.
+    // Ignore poisoning. The authoritative state is on disk, so a panic leaves nothing half done.
     let done = spawn_blocking(move || work(&mut rounds.lock().unwrap_or_else(PoisonError::into_inner)));
     done.await.inspect_err(|error| tracing::error!(%error, "a step of secure aggregation failed")).ok()
 }
 
 impl SecureDesk {
-    /// Answers until nobody asks any more. The witness knows whose coordinator asks.
+    /// Answers requests until the channel closes. `witness` supplies the current coordinator's history id.
     pub(super) async fn serve(mut self, witness: Arc<Witness>) {
         while let Some(work) = self.steps.recv().await {
             match work {
@@ -159,7 +162,7 @@ impl SecureDesk {
 
     async fn note(&self, work: impl FnOnce(&mut SecureRounds) -> Result<(), SecureFault> + Send + 'static) {
         if let Some(Err(error)) = blocking(&self.rounds, work).await {
-            tracing::warn!(%error, "not written down");
+            tracing::warn!(%error, "cannot save the secure aggregation state");
         }
     }
 
@@ -183,7 +186,7 @@ impl SecureDesk {
             });
         }
         let Some(body) = answer else { return };
-        // To whoever asked: another session asks again.
+        // Do not wait for a session, because a new session repeats the request.
         let live = self.line.0.borrow().clone();
         if let Some(live) = live {
             let _ = live.out.send(WorkerMessage { body: Some(body) }).await;
@@ -191,7 +194,7 @@ impl SecureDesk {
     }
 }
 
-/// The answer to a step; `None`: there is nothing to say.
+/// Computes the response to a step, or `None` if the step needs no response.
 fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) -> Option<Body> {
     let name = run.to_string();
     match step {
@@ -232,11 +235,11 @@ fn answer(rounds: &mut SecureRounds, run: &RunId, round: u64, step: SecureStep) 
     }
 }
 
-/// Tells the owner why the worker takes no part in a step, once while it is asked for the same thing; gives the reason.
+/// Returns the reason for declining a step and logs it for the owner, unless it repeats the previous reason.
 fn objection(rounds: &mut SecureRounds, run: &RunId, round: u64, error: &SecureFault) -> String {
     let detail = error.to_string();
     if rounds.is_news(&detail) {
-        tracing::warn!(%run, round, detail, "no part in this step of secure aggregation");
+        tracing::warn!(%run, round, detail, "declining this step of secure aggregation");
     }
     detail
 }

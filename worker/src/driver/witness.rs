@@ -1,8 +1,9 @@
-//! Rounds that this worker has heard of, told to the coordinator at each greeting.
+//! Records the rounds that this worker has seen and reports them in each hello, so that a coordinator can
+//! detect a rollback.
 //!
-//! A coordinator whose folder was put back from an old copy cannot know what happened since. Its workers do, and in a
-//! private run that is what was released. Only runs of the same history are compared: another coordinator at the same
-//! address begins with one of its own.
+//! A coordinator restored from an old backup does not know what happened afterwards. Its workers do, and in a
+//! private run those rounds have already spent privacy budget. Only runs with the same history id are
+//! compared, because a new coordinator at the same address starts its own history.
 
 use proto::{
     limits,
@@ -19,39 +20,39 @@ use std::{
 
 /// File in the state directory.
 const FILE: &str = "runs/heard.json";
-/// Runs that are remembered, those heard of last.
+/// Number of most recently seen runs to remember.
 const RUNS: usize = 32;
-/// Shortest time between two writes: a crash may forget the last rounds of a run, not the run.
+/// Minimum interval between writes. A crash may lose a run's latest rounds, but not the run itself.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// A run of which the worker has heard.
+/// A run that the worker has seen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Heard {
-    /// Address of the coordinator: no other is told of its runs.
+    /// Address of the coordinator. Its runs are never reported to another coordinator.
     coordinator: String,
     history: u64,
     run: String,
-    /// Rounds that were committed, at least.
+    /// Lower bound on the number of committed rounds.
     rounds: u64,
-    /// The run file as JSON, of a private run.
+    /// The run file as JSON. Empty unless the run is private.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     spec: String,
-    /// Scalars in its model.
+    /// Number of parameters in the run's model.
     #[serde(default)]
     length: u64,
 }
 
 #[derive(Debug, Default)]
 struct Memory {
-    /// History of the coordinator that the worker talks to; 0: it has none.
+    /// History id of the current coordinator, or 0 if it has none.
     history: u64,
-    /// The one heard of last comes last.
+    /// Known runs, with the most recently seen last.
     runs: Vec<Heard>,
     written: Option<Instant>,
     is_new: bool,
 }
 
-/// The worker's memory of rounds.
+/// The worker's persistent record of the runs and rounds that it has seen.
 #[derive(Debug)]
 pub(super) struct Witness {
     file: PathBuf,
@@ -60,7 +61,8 @@ pub(super) struct Witness {
 }
 
 impl Witness {
-    /// Reads what an earlier process has heard. It is only for others: a file that cannot be read is none.
+    /// Loads the record from disk. An unreadable file is treated as empty, because the worker itself does not
+    /// depend on it.
     pub(super) fn open(state_dir: &Path, coordinator: &str) -> Self {
         let file = state_dir.join(FILE);
         let runs = std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
@@ -72,12 +74,12 @@ impl Witness {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// History of the coordinator that the worker talks to; 0: it has none.
+    /// Returns the current coordinator's history id, or 0 if it has none.
     pub(super) fn history(&self) -> u64 {
         self.memory().history
     }
 
-    /// Notes what a message says about rounds; whether that should be written soon.
+    /// Records the round information in a message. Returns whether the record should be saved now.
     pub(super) fn hear(&self, message: &CoordinatorMessage) -> bool {
         let mut memory = self.memory();
         match &message.body {
@@ -88,7 +90,7 @@ impl Witness {
                 memory.note(&self.coordinator, &order.run, order.round);
                 memory.describe(&order.run, &order.spec, length);
             }
-            // Its keys are made for it, though it may never be in a round.
+            // Record the run now, because the worker creates keys for it even if it never joins a round.
             Some(Body::Introduce(asked)) => memory.note(&self.coordinator, &asked.run, 0),
             Some(Body::Closed(closed)) => {
                 memory.note(&self.coordinator, &closed.run, closed.round.saturating_add(1));
@@ -98,7 +100,8 @@ impl Witness {
         memory.is_new && memory.written.is_none_or(|written| written.elapsed() >= PAUSE)
     }
 
-    /// Runs of which the coordinator is told: the newest, as far as their run files fit into half a message.
+    /// Returns the runs to report to the coordinator: the newest ones whose run files fit into half a
+    /// message.
     pub(super) fn heard(&self) -> Vec<HeardRun> {
         let told = |heard: &Heard| HeardRun {
             history: heard.history,
@@ -121,7 +124,7 @@ impl Witness {
         runs
     }
 
-    /// Writes what is new.
+    /// Writes the record to disk if it has changed.
     pub(super) fn save(&self) {
         let runs = {
             let mut memory = self.memory();
@@ -132,7 +135,7 @@ impl Witness {
             serde_json::to_vec(&memory.runs).unwrap_or_default()
         };
         if let Err(error) = files::replace_file(&self.file, files::SECRET, |out| out.write_all(&runs)) {
-            tracing::debug!(%error, file = %self.file.display(), "rounds heard of cannot be written");
+            tracing::debug!(%error, file = %self.file.display(), "cannot save the record of observed rounds");
         }
     }
 }
@@ -154,7 +157,7 @@ impl Memory {
             let coordinator = coordinator.to_owned();
             let run = run.to_owned();
             self.runs.push(Heard { coordinator, history, run, rounds, spec: String::new(), length: 0 });
-            // At once: the run itself must not be forgotten.
+            // Save immediately, so that the run itself is not forgotten.
             (self.is_new, self.written) = (true, None);
             return;
         };
@@ -165,7 +168,7 @@ impl Memory {
         }
     }
 
-    /// Keeps what a run is, once.
+    /// Stores a run's specification and model length, unless they are already known.
     fn describe(&mut self, run: &str, spec: &str, length: u64) {
         let Some(at) = self.position(run).filter(|at| self.runs[*at].length == 0) else { return };
         self.runs[at].length = length;
@@ -173,7 +176,7 @@ impl Memory {
     }
 }
 
-/// The run file, if the run promises privacy.
+/// Returns the run file if the run is private, and an empty string otherwise.
 fn private(spec: &str) -> String {
     let is_private = RunSpec::from_json(spec).is_ok_and(|spec| spec.privacy.is_some());
     if is_private { spec.to_owned() } else { String::new() }

@@ -1,9 +1,11 @@
-//! All peers of a run must begin with the same model. Built-in ones follow from the run's seed; for models
-//! of their owners, peers compare a mark of each tensor before the first round.
+//! Checks that all peers start from the same model.
+//!
+//! Built-in models derive from the run's seed. For custom models, peers compare a hash of each tensor before
+//! the first round.
 
 use proto::v1;
 
-/// Marks of the tensors of a first model: of name, shape and values.
+/// Hashes of the name, shape and values of each tensor in the initial model.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FirstMarks {
     names: Vec<String>,
@@ -11,7 +13,7 @@ pub(super) struct FirstMarks {
 }
 
 impl FirstMarks {
-    /// Marks of a model whose tensors lie in this vector one after the other.
+    /// Hashes each tensor of a model whose values are concatenated in `weights`.
     pub(super) fn of(tensors: &[v1::Tensor], weights: &[f32]) -> Self {
         let mut rest = weights;
         let mark = |tensor: &v1::Tensor| {
@@ -33,12 +35,13 @@ impl FirstMarks {
         }
     }
 
-    /// Marks as other peers get them.
+    /// Returns the hashes to send to other peers.
     pub(super) fn marks(&self) -> Vec<u64> {
         self.marks.clone()
     }
 
-    /// First difference from another peer's model, if that peer told its marks.
+    /// Describes the first difference from another peer's model. Returns `None` if they match or either side
+    /// has no hashes.
     pub(super) fn difference(&self, theirs: &[u64]) -> Option<String> {
         if self.marks.is_empty() || theirs.is_empty() || theirs == self.marks {
             return None;
@@ -47,7 +50,7 @@ impl FirstMarks {
             return Some(format!("its model has {} tensors, this one's {}", theirs.len(), self.marks.len()));
         }
         let at = self.marks.iter().zip(theirs).position(|(own, theirs)| own != theirs)?;
-        Some(format!("tensor `{}` has another name, shape or first values there", self.names[at]))
+        Some(format!("tensor `{}` differs in name, shape or initial values", self.names[at]))
     }
 }
 

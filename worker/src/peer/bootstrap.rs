@@ -1,5 +1,7 @@
-//! Beginning of a peer that has nothing stored: with others who begin, or with a sponsor's model. The same questions
-//! help a peer to come back when the others have given it up.
+//! Starts a peer that has no stored state.
+//!
+//! The peer either founds the run with other new peers, or joins it with the model of a running peer (its
+//! sponsor). An evicted peer uses the same requests to rejoin.
 
 use super::{
     begin_alike::FirstMarks,
@@ -24,20 +26,20 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Time between two questions to others whether the run has begun.
+/// Interval between polls of the other peers while waiting for the run to start.
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// Beginning of a peer that has no stored state.
+/// Initial state of a peer that has nothing stored.
 pub(super) struct Start {
     pub(super) me: Member,
     pub(super) membership: Membership,
     pub(super) round: u64,
-    /// Model of a sponsor; `None`: the run's first model.
+    /// The sponsor's model, or `None` to use the run's initial model.
     pub(super) model: Option<Vec<f32>>,
 }
 
 impl Start {
-    /// The mixing machine that begins here; `initial` is the run's first model.
+    /// Creates the mixing state machine. `initial` is the run's initial model.
     pub(super) fn machine(
         self,
         mixing: &Mixing,
@@ -50,14 +52,15 @@ impl Start {
     }
 }
 
-/// Questions of a peer to others that it wants to begin with, or to join.
+/// Makes the requests with which a peer founds or joins a run.
 pub(super) struct Bootstrap<'a> {
     pub(super) context: &'a PeerContext,
     pub(super) first: FirstMarks,
 }
 
 impl Bootstrap<'_> {
-    /// Waits until enough peers have met, or one that has begun takes this one in; answers meanwhile.
+    /// Waits until enough peers have met or a running peer admits this one. Answers other peers' requests
+    /// while waiting.
     pub(super) async fn begin(
         &self,
         me: Member,
@@ -78,7 +81,7 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// This peer as the only member.
+    /// Returns a membership that contains only this peer.
     pub(super) fn alone(&self, me: Member) -> Membership {
         let mut alone = Membership::new([me]);
         alone.weigh(me, self.context.examples);
@@ -119,8 +122,8 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Everybody who is there, with the incarnations that they tell; `None` if one does not answer, or begins with
-    /// another model.
+    /// Collects all live peers with the incarnations that they report. Returns `None` if any of them does not
+    /// respond or has a different initial model.
     async fn founders(
         &self,
         live: &BTreeMap<String, SocketAddr>,
@@ -131,13 +134,13 @@ impl Bootstrap<'_> {
         for (name, address) in live.iter().filter(|(name, _)| **name != self.context.name) {
             let reply = self.ask(name, address, me).await?;
             let theirs = peers::read_membership(reply.membership?).ok()?;
-            // One that began meanwhile knows more than itself.
+            // That peer has started meanwhile, so the run already has a membership.
             if reply.begun {
                 return None;
             }
             if let Some(difference) = self.first.difference(&reply.first_marks) {
                 let why = format!(
-                    "{difference}; all peers must begin alike: make the module in a function, or give all the same \
+                    "{difference}; all peers must start from the same model: create the module in a function, or give all the same \
                      `weights`"
                 );
                 refusals.tell(name, &why);
@@ -151,7 +154,7 @@ impl Bootstrap<'_> {
         Some(membership)
     }
 
-    /// Asks the peer of that name and address how the run stands.
+    /// Asks the peer with this name and address for the state of the run.
     pub(super) async fn ask(&self, name: &str, address: &SocketAddr, me: Member) -> Option<v1::MeetReply> {
         let request =
             v1::MeetRequest { run: self.context.shared.run.to_vec(), member: Some(peers::member(me)) };
@@ -161,15 +164,17 @@ impl Bootstrap<'_> {
             Ok(reply) => Some(reply.into_inner()),
             Err(status) => {
                 if status.code() == tonic::Code::FailedPrecondition {
-                    tracing::warn!(%address, why = status.message(), "a peer of another run");
+                    tracing::warn!(%address, why = status.message(), "the peer at this address belongs to another run");
                 }
                 None
             }
         }
     }
 
-    /// A peer's model, and the round in which that peer is when the model has arrived: others go on meanwhile, and
-    /// whoever began in the round of the model would do all rounds since by itself.
+    /// Downloads a sponsor's model and then asks for its current round.
+    ///
+    /// The other peers advance during the download. Starting at the model's own round would mean training all
+    /// the missed rounds alone.
     pub(super) async fn sponsor(
         &self,
         name: &str,
@@ -181,7 +186,7 @@ impl Bootstrap<'_> {
         Some((reply.round, model))
     }
 
-    /// A peer's model.
+    /// Downloads a peer's model.
     async fn model(&self, name: &str, address: &SocketAddr) -> Option<Vec<f32>> {
         let mut client =
             self.context.net.client_of(name, &address.to_string(), ConnectionKind::Vectors).ok()?;
@@ -192,7 +197,7 @@ impl Bootstrap<'_> {
         let announced = header.model?;
         let length = self.context.parameters();
         if announced.length != length as u64 {
-            tracing::warn!(%address, parameters = announced.length, expected = length, "another model");
+            tracing::warn!(%address, parameters = announced.length, expected = length, "the sponsor's model has a different size");
             return None;
         }
         let mut assembler = Assembler::new(length, Digest::from_bytes(&announced.digest).ok()?);
@@ -203,7 +208,7 @@ impl Bootstrap<'_> {
         assembler.finish().ok()
     }
 
-    /// Answers a question before the run has begun.
+    /// Answers a request that arrives before this peer has started the run.
     fn not_begun(&self, ask: Ask, me: Member) {
         match ask {
             Ask::Leave => {}

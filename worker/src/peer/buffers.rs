@@ -1,19 +1,20 @@
-//! Buffers of a model that a peer's owner brings, such as BatchNorm's means: they travel behind the weights.
+//! Supports a custom model's buffers, such as BatchNorm statistics, by appending them to the weight vector.
 
 use algorithms::buffered::BUFFERS;
 use spec::RunSpec;
 use std::sync::Arc;
 use training::{EvaluateJob, LocalResult, Measured, Opened, Report, Scores, Train, TrainError, TrainJob};
 
-/// Trains a model whose vector ends with its buffers. Steps move what is trained; buffers change as the forward pass
-/// moves them, and are mixed with the weights.
+/// A trainer whose model vector ends with the buffers. Optimiser steps update the weights, the forward pass
+/// updates the buffers, and gossip mixes both.
 pub(super) struct WithBuffers {
     trainer: Box<dyn Train>,
     trained: usize,
 }
 
 impl WithBuffers {
-    /// Wraps the trainer of an opened model, whose buffers become tensors like others.
+    /// Wraps a trainer and appends the buffers in `opened` to its tensors. A model without buffers is not
+    /// wrapped.
     pub(super) fn around(trainer: Box<dyn Train>, opened: &mut Opened) -> Box<dyn Train> {
         if opened.buffers.is_empty() {
             return trainer;
@@ -61,10 +62,10 @@ impl Train for WithBuffers {
     }
 }
 
-/// Refuses a run that would disclose or damage the buffers of a peer's model.
+/// Rejects a run that would leak or corrupt the model's buffers.
 ///
 /// # Errors
-/// Names the section and ways out.
+/// Names the conflicting setting and the alternatives.
 pub(super) fn check_buffers(spec: &RunSpec, opened: &Opened) -> Result<(), String> {
     let Some((name, _)) = opened.buffers.first() else { return Ok(()) };
     let mixing = spec.mixing().ok();
@@ -73,7 +74,7 @@ pub(super) fn check_buffers(spec: &RunSpec, opened: &Opened) -> Result<(), Strin
     let reason = match (&spec.privacy, compresses, weighs) {
         (Some(_), ..) => "`[privacy]` neither clips nor noises",
         (None, true, _) => "compression can make negative",
-        // The change of a peer with many examples counts several times.
+        // The update of a peer with many examples gets a weight above 1.
         (None, false, true) => "`weighting = \"examples\"` can make negative",
         (None, false, false) => return Ok(()),
     };

@@ -1,45 +1,46 @@
-//! Time of a peer: what its mixing machine is told, when the machine is to be woken, and what is due every so often.
+//! A peer's clock: the time for the mixing state machine, its wake-up time, and periodic tasks.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time between two looks at who is there.
+/// Interval between liveness checks.
 const LOOK: Duration = Duration::from_millis(250);
-/// Time between two peers that are told what is known of the membership.
+/// Interval between membership messages, each of which goes to one peer.
 const SPREAD: Duration = Duration::from_secs(1);
 
 /// The clock of one process.
 #[derive(Debug)]
 pub(super) struct Clock {
-    /// Milliseconds since 1970 when the process began, and the same moment on this computer's steady clock.
+    /// Unix time in milliseconds at process start. `began` is the same moment on the monotonic clock.
     wall: u64,
     began: Instant,
-    /// Time at which the machine wants to be woken.
+    /// Wake-up time that the state machine requested.
     wake: Option<u64>,
     looked: Instant,
     spread: Instant,
-    /// Number of peers that were told of the membership so far.
+    /// Number of membership messages so far, used to rotate through the peers.
     turn: usize,
 }
 
 impl Clock {
-    /// Counts from a moment whose time since 1970 was asked for once.
+    /// Creates a clock that reads `wall` (Unix milliseconds) at the instant `began`.
     pub(super) fn new(wall: u64, began: Instant) -> Self {
         let now = Instant::now();
         Self { wall, began, wake: None, looked: now, spread: now, turn: 0 }
     }
 
-    /// Milliseconds since 1970 as this process counts them: never back, and onwards from a stored state.
+    /// Returns Unix time in milliseconds. It is monotonic within the process and comparable with times in
+    /// stored state.
     pub(super) fn now(&self) -> u64 {
         self.wall + self.began.elapsed().as_millis() as u64
     }
 
-    /// Replaces the time at which the machine wants to be woken.
+    /// Replaces the state machine's wake-up time.
     pub(super) fn wake_at(&mut self, at: Option<u64>) {
         self.wake = at;
     }
 
-    /// Whether the machine is to be woken; true once for each time.
+    /// Returns whether the wake-up time has passed, and clears it if so.
     pub(super) fn wakes(&mut self) -> bool {
         let due = self.wake.is_some_and(|at| at <= self.now());
         if due {
@@ -48,13 +49,13 @@ impl Clock {
         due
     }
 
-    /// Time until something may be due.
+    /// Returns how long to sleep before something may be due.
     pub(super) fn pause(&self) -> Duration {
         let due = self.wake.map(|at| Duration::from_millis(at.saturating_sub(self.now()).max(1)));
         due.unwrap_or(LOOK).min(LOOK)
     }
 
-    /// Whether to look at who is there; true once in a while.
+    /// Returns whether a liveness check is due, and restarts the interval if so.
     pub(super) fn is_look_due(&mut self) -> bool {
         let due = self.looked.elapsed() > LOOK;
         if due {
@@ -63,7 +64,7 @@ impl Clock {
         due
     }
 
-    /// Number of the next peer to be told of the membership, once in a while.
+    /// Returns the next rotation index if a membership message is due.
     pub(super) fn next_turn(&mut self) -> Option<usize> {
         if self.spread.elapsed() <= SPREAD {
             return None;

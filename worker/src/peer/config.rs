@@ -1,4 +1,4 @@
-//! Configuration of a peer by its owner: who it is, which run, where to find others.
+//! Schema of the peer configuration: the peer's identity, its run and how to find other peers.
 
 use crate::{ConfigError, Share, rules::Rules};
 use data::Source;
@@ -11,67 +11,69 @@ use training::objective::Command;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Unique among the peers of the run; the name in its certificate.
+    /// Name of the peer. It must be unique in the run and match the name in the peer's certificate.
     pub name: WorkerName,
-    /// The run file: the same content for every peer.
+    /// Path of the run file, which must have the same content on every peer.
     pub run: PathBuf,
-    /// Address at which it serves other peers.
+    /// Address on which to listen for other peers. Defaults to `127.0.0.1:7079`.
     #[serde(default = "default_listen")]
     pub listen: SocketAddr,
-    /// Address at which others reach it, if not `listen`.
+    /// Address at which other peers reach this one. Defaults to `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<SocketAddr>,
-    /// Some peers to ask for all others, as HOST:PORT. One that can be reached is enough; none: this one is
-    /// asked.
+    /// Peers to contact to discover the others, as `HOST:PORT`. One reachable peer is enough. If the list is
+    /// empty, this peer waits to be contacted.
     #[serde(default)]
     pub bootstrap: Vec<String>,
-    /// The peer's key and certificate, from `starling ca peer`.
+    /// Path of the peer's key and certificate, created by `starling ca peer`.
     pub identity: PathBuf,
-    /// A list of revoked certificates, from `starling ca revoke`; read again when it changes. Peers pass lists
-    /// on to each other, so that it is enough to tell one.
+    /// Path of a certificate revocation list, created by `starling ca revoke`. It is reloaded when it
+    /// changes. Peers forward the list to each other, so only one needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<PathBuf>,
-    /// Folder that keeps its state, metrics and model. One process at a time; created if absent.
+    /// Directory for the peer's state, metrics and model. It is created if missing, and only one process may
+    /// use it at a time. Defaults to `starling-peer`.
     #[serde(default = "default_state_dir")]
     pub state_dir: PathBuf,
-    /// Folder that keeps the privacy ledgers of its data sets, which outlive runs: the same folder for every run
-    /// on the same data. `state_dir` if absent.
+    /// Directory for the privacy ledgers. Ledgers outlive runs, so use the same directory for every run on
+    /// the same data. Defaults to `state_dir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ledger_dir: Option<PathBuf>,
-    /// Threads that training may use; 0: one for each core. Results do not depend on it.
+    /// Number of training threads. The default, 0, uses one per core. Results do not depend on it.
     #[serde(default)]
     pub threads: usize,
-    /// Its data sets, by the name that runs use.
+    /// The peer's data sets, by the name that runs use.
     #[serde(default, rename = "data")]
     pub datasets: BTreeMap<String, Source>,
-    /// Processes that answer for models of its owner's, by the name that runs use.
+    /// Custom models, by the name that runs use. Each one runs in a process that the peer starts.
     #[serde(default, rename = "model", skip_serializing_if = "BTreeMap::is_empty")]
     pub models: BTreeMap<String, Command>,
-    /// Algorithms of others that this peer runs.
+    /// Custom algorithms that this peer is allowed to run.
     #[serde(default)]
     pub rules: Rules,
-    /// First weights of the run's model (safetensors), equal for all peers; absent: those that the model has.
+    /// Safetensors file with the initial weights, which must be the same on all peers. Defaults to the
+    /// model's own initial weights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weights: Option<PathBuf>,
-    /// Which part of every data set is this peer's, when a run divides one data set among peers.
+    /// This peer's shard when a run partitions one data set among peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
-    /// Whether it ends once all peers have done all rounds.
+    /// Exits once all peers have completed all rounds. Defaults to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub until_done: bool,
 }
 
 impl Config {
-    /// Checks what the types cannot say.
+    /// Validates the constraints that the types do not enforce.
     ///
     /// # Errors
-    /// Names the key, its value and what was expected.
+    /// Names the invalid key, its value and what was expected.
     pub fn check(&self) -> Result<(), ConfigError> {
         let wrong = |key, value: String, expected: &str| {
             Err(ConfigError { key, value, expected: expected.to_owned() })
         };
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
-            let text = "an address that others can reach, or `advertise` beside it";
+            let text = "an address that others can reach, or `advertise` in addition";
             return wrong("listen", format!("`{}`", self.listen), text);
         }
         let bad = |address: &&String| {
@@ -89,7 +91,7 @@ impl Config {
         Ok(())
     }
 
-    /// Converts this configuration into the one that the trainer reads.
+    /// Converts this configuration into the worker configuration that the trainer reads.
     pub(crate) fn for_training(&self) -> crate::Config {
         crate::Config {
             threads: self.threads,

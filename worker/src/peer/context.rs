@@ -1,11 +1,10 @@
-//! Facts of a run and of a peer that hold from the peer's start to its end. Every part of the peer reads them, none
-//! changes them.
+//! Immutable information about a peer and its run, shared by all parts of the peer.
 
 use super::{net::Net, serve::Shared};
 use proto::spec::{Mixing, RunSpec};
 use std::sync::Arc;
 
-/// Run, name and connections of a peer.
+/// A peer's name, run and connections.
 pub(super) struct PeerContext {
     pub(super) name: String,
     pub(super) spec: Arc<RunSpec>,
@@ -14,17 +13,17 @@ pub(super) struct PeerContext {
     pub(super) shared: Arc<Shared>,
     /// Number of training examples if updates are weighted by examples, otherwise 0.
     pub(super) examples: u64,
-    /// First model of the run if public copies are counted from it, otherwise empty.
+    /// The run's initial model if compression uses it as the origin of public copies, otherwise empty.
     pub(super) origin: Arc<Vec<f32>>,
 }
 
 impl PeerContext {
-    /// Parameters of the model.
+    /// Returns the number of model parameters.
     pub(super) fn parameters(&self) -> usize {
         self.shared.form.get().map_or(0, |form| form.parameters)
     }
 
-    /// Training rounds that are done when the mixing machine is in that round of its own.
+    /// Converts a mixing step into the number of completed training rounds.
     pub(super) fn rounds_done(&self, step: u64) -> u64 {
         step / self.mixing.repeats
     }

@@ -1,15 +1,16 @@
-//! Digests of the vectors that somebody still holds, so that what is stored, sent and reported is hashed once.
+//! Caches the digests of live vectors, so that a vector that is stored, sent and reported is hashed only
+//! once.
 
 use proto::digest::Digest;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// Digests by the place of their vector. While it is known here no other vector can come to lie there, and one that
-/// is changed moves away.
+/// Digests keyed by vector address. The weak reference prevents the address from being reused, and forces a
+/// modified vector to move.
 #[derive(Debug, Default)]
 pub(super) struct Digests(Mutex<Vec<(Weak<Vec<f32>>, Digest)>>);
 
 impl Digests {
-    /// The digest of a vector.
+    /// Returns a vector's digest, computing it on first use.
     pub(super) fn of(&self, vector: &Arc<Vec<f32>>) -> Digest {
         let here = |(of, _): &&(Weak<Vec<f32>>, Digest)| std::ptr::eq(of.as_ptr(), Arc::as_ptr(vector));
         let found = self.lock().iter().find(here).map(|(_, digest)| *digest);
@@ -20,7 +21,7 @@ impl Digests {
         })
     }
 
-    /// Notes a digest that was found out in another way.
+    /// Caches a digest that was computed elsewhere.
     pub(super) fn know(&self, vector: &Arc<Vec<f32>>, digest: Digest) {
         let mut known = self.lock();
         known.retain(|(of, _)| of.strong_count() > 0);
@@ -46,7 +47,7 @@ mod tests {
         assert_eq!(digests.of(&vector), Digest::of_vector(&vector));
         assert_ne!(digests.of(&vector), before);
         drop(vector);
-        // Its place may be taken by another one.
+        // A new vector may reuse a dropped vector's address.
         for value in 0..50 {
             let other = Arc::new(vec![value as f32; 100]);
             assert_eq!(digests.of(&other), Digest::of_vector(&other));

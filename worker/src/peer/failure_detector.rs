@@ -1,10 +1,11 @@
-//! Failure detector by gossip, which says who is there (chitchat: scuttlebutt with phi-accrual detection). Its
-//! datagrams travel in calls between peers. So it hears only those with a certificate, and of the same run:
-//! the run's digest is its cluster.
+//! Gossip-based failure detection with chitchat (Scuttlebutt with phi-accrual detection).
 //!
-//! chitchat is held at 0.11: later versions keep their message format private, so that it could not travel in
-//! our calls. foca, the alternative, has a licence that `deny.toml` does not allow. The detector says who is
-//! there; who is evicted is the membership's business.
+//! Its datagrams are carried in gRPC calls between peers, so only peers with a certificate can take part. The
+//! run's digest is the cluster id. The detector only reports liveness. The membership logic decides on
+//! evictions.
+//!
+//! chitchat is pinned to 0.11, because later versions make the message format private and it could not be
+//! sent in these calls. The alternative, foca, has a licence that `deny.toml` does not allow.
 
 use super::{
     net::{ConnectionKind, Net},
@@ -26,26 +27,26 @@ use std::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
-/// Each peer tells three others so often.
+/// Gossip interval. Each peer contacts three others per interval.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A peer is taken for dead after so many mean intervals without news of it.
+/// Phi threshold: a peer counts as dead after this many mean intervals without news.
 const PHI: f64 = 10.0;
-/// Datagrams that wait to be heard.
+/// Capacity of the queue of received datagrams.
 const QUEUE: usize = 256;
-/// A datagram that is not there by then is lost.
+/// Timeout after which an undelivered datagram is dropped.
 const LOST: Duration = Duration::from_secs(3);
 
 /// A datagram and its sender's address.
 pub(super) type Datagram = (SocketAddr, Vec<u8>);
 
-/// The detector of one peer.
+/// The failure detector of one peer.
 pub(super) struct FailureDetector {
     handle: ChitchatHandle,
     own_addresses: OwnAddresses,
     me: (String, SocketAddr),
 }
 
-/// Queue for the datagrams of others.
+/// Queue for datagrams received from other peers.
 #[derive(Clone)]
 pub(super) struct Inbox {
     queue: mpsc::Sender<Datagram>,
@@ -53,13 +54,13 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// Hears a datagram of the peer whose certificate has that name.
+    /// Accepts a datagram from the peer whose certificate has this name.
     ///
     /// # Errors
-    /// If it speaks as somebody else.
+    /// Fails if the datagram is malformed or claims another sender.
     pub(super) fn receive(&self, name: &str, address: SocketAddr, datagram: Vec<u8>) -> Result<(), Refused> {
         self.own_addresses.check(name, address, &datagram)?;
-        // One that finds no place is lost, as datagrams are.
+        // Drop the datagram if the queue is full. The protocol tolerates loss.
         let _ = self.queue.try_send((address, datagram));
         Ok(())
     }
@@ -74,7 +75,7 @@ impl std::fmt::Debug for FailureDetector {
 /// Settings of the detector.
 pub(super) struct DetectorConfig {
     pub(super) name: String,
-    /// Grows with each start of the process.
+    /// Generation number, which increases with each start of the process.
     pub(super) generation: u64,
     pub(super) run: [u8; 32],
     pub(super) address: SocketAddr,
@@ -82,7 +83,7 @@ pub(super) struct DetectorConfig {
 }
 
 impl FailureDetector {
-    /// Starts, and gives what heard datagrams are put into.
+    /// Starts the detector and returns it with the inbox for received datagrams.
     pub(super) async fn start(peer: DetectorConfig, net: Net) -> Result<(Self, Inbox), String> {
         let (queue, heard) = mpsc::channel(QUEUE);
         let me = (peer.name.clone(), peer.address);
@@ -109,11 +110,11 @@ impl FailureDetector {
         Ok((Self { handle, own_addresses, me }, inbox))
     }
 
-    /// Names and addresses of those who are there, this one included.
+    /// Returns the names and addresses of the live peers, including this one.
     pub(super) async fn live(&self) -> BTreeMap<String, SocketAddr> {
         let chitchat = self.handle.chitchat();
         let chitchat = chitchat.lock().await;
-        // The later one of two starts of a peer counts.
+        // If a peer has restarted, use its latest generation.
         let mut newest: BTreeMap<String, (u64, SocketAddr)> = BTreeMap::new();
         for id in chitchat.live_nodes() {
             let found = (id.generation_id, id.gossip_advertise_addr);
@@ -122,7 +123,7 @@ impl FailureDetector {
         }
         let mut live: BTreeMap<String, SocketAddr> =
             newest.into_iter().map(|(name, (_, address))| (name, address)).collect();
-        // Anybody may say anything of a third peer: where somebody is, it says itself, once it has spoken.
+        // Gossip about third parties is unauthenticated, so prefer the address that a peer reported itself.
         for (name, address) in &mut live {
             if let Some(told) = self.own_addresses.known().get(name) {
                 *address = *told;
@@ -133,7 +134,7 @@ impl FailureDetector {
     }
 }
 
-/// Datagrams as calls.
+/// A chitchat transport that sends datagrams as gRPC calls.
 struct Calls {
     net: Net,
     run: Vec<u8>,
@@ -165,9 +166,9 @@ impl Socket for Open {
             address: self.own.to_string(),
             datagram: message.serialize_to_vec(),
         };
-        // Whoever answers there: the name that belongs to the address is not known here.
+        // Accept any peer at this address, because the expected name is not known here.
         let Ok(mut client) = self.net.client(&to.to_string(), ConnectionKind::Small) else { return Ok(()) };
-        // Nobody hears of its loss, as with any datagram.
+        // Ignore delivery failures, as for any datagram.
         tokio::spawn(async move { drop(timeout(LOST, client.rumour(request)).await) });
         Ok(())
     }
@@ -177,7 +178,7 @@ impl Socket for Open {
             let (from, bytes) = self.heard.recv().await.context("the peer is stopping")?;
             match ChitchatMessage::deserialize(&mut bytes.as_slice()) {
                 Ok(message) => return Ok((from, message)),
-                Err(error) => tracing::warn!(%from, %error, "a damaged rumour"),
+                Err(error) => tracing::warn!(%from, %error, "ignoring a malformed gossip message"),
             }
         }
     }

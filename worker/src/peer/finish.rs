@@ -1,5 +1,6 @@
-//! End of a peer that is to end with its run: once every other member has done all rounds, too, and can know it of
-//! this one.
+//! Decides when a peer with `until_done` may exit.
+//!
+//! All other members must have completed all rounds, and have had time to learn that this peer has too.
 
 use super::{
     begin_alike::FirstMarks,
@@ -15,23 +16,24 @@ use std::{
 };
 use tokio::{task::JoinSet, time::Instant};
 
-/// Time between two questions to members that have not done all rounds.
+/// Interval between polls of members that have not completed all rounds.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Time for the others to ask this peer before it is gone. Who misses it waits until it gives this peer up.
+/// Time to stay reachable so that the others can poll this peer. A peer that misses it waits until it evicts
+/// this one.
 const LINGER: Duration = Duration::from_secs(3);
 
-/// Answers of the others about their last rounds.
+/// Tracks which other members have completed all rounds.
 #[derive(Debug, Default)]
 pub(super) struct Finish {
     done: Arc<Mutex<BTreeSet<u64>>>,
     questions: JoinSet<()>,
     asked: Option<Instant>,
-    /// Moment when everybody was found to have done all rounds.
+    /// Time at which all members were found to be complete.
     all_since: Option<Instant>,
 }
 
 impl Finish {
-    /// Whether nobody needs this peer any more, which has done all rounds. Asks the others meanwhile.
+    /// Returns whether this peer, which has completed all rounds, may exit. Polls the others until it may.
     pub(super) fn is_done_everywhere(
         &mut self,
         context: &Arc<PeerContext>,
@@ -49,7 +51,7 @@ impl Finish {
         self.all_since = None;
         if self.asked.is_none_or(|asked| asked.elapsed() > PAUSE) {
             self.asked = Some(Instant::now());
-            // Those that had no answer are asked anew.
+            // Cancel unanswered requests and send them again.
             self.questions = JoinSet::new();
             for id in unknown {
                 if let Some(contact) = peers.contact(id).cloned() {
@@ -60,7 +62,7 @@ impl Finish {
         false
     }
 
-    /// Asks a member for its round, without waiting for the answer: it may be asking, too.
+    /// Asks a member for its round in the background, because that member may be polling this peer too.
     fn ask_how_far(&mut self, context: Arc<PeerContext>, me: Member, id: u64, contact: Contact) {
         let done = Arc::clone(&self.done);
         self.questions.spawn(async move {

@@ -1,24 +1,24 @@
-//! Form of a run's vectors on the wire: as they are, or as the words of the run's compressor.
+//! Wire format of a run's vectors, which are either uncompressed or encoded by the run's compressor.
 
 use algorithms::compress::{CompressError, Packing};
 use gossip::machine::Payload;
 use proto::spec::Mixing;
 
-/// The lengths that a run's vectors may have, and how words become one.
+/// The valid payload lengths of a run, and its compression codec.
 #[derive(Debug)]
 pub struct Form {
     /// Length of the model, d.
     pub(super) parameters: usize,
-    /// Length of a payload that is not compressed.
+    /// Length of an uncompressed payload.
     scalars: usize,
     packing: Option<(Packing, usize)>,
 }
 
 impl Form {
-    /// Makes the form for a run and a model of these tensors.
+    /// Creates the wire format for a run and a model with these tensor shapes.
     ///
     /// # Errors
-    /// If a key of the compressor is out of its range.
+    /// Fails if a compressor setting is out of range.
     pub fn new(mixing: &Mixing, tensors: &[Vec<usize>]) -> Result<Self, CompressError> {
         let parameters = tensors.iter().map(|dimensions| dimensions.iter().product::<usize>()).sum();
         let packing = |compressor| {
@@ -30,25 +30,25 @@ impl Form {
         Ok(Self { parameters, scalars: mixing.scalars(parameters), packing })
     }
 
-    /// Number of words of a payload.
+    /// Returns a payload's length in 32-bit words, or `None` if it is `packed` and the run has no compressor.
     pub(super) fn length(&self, packed: bool) -> Option<usize> {
         if packed { self.packing.as_ref().map(|(_, words)| *words) } else { Some(self.scalars) }
     }
 
-    /// Compresses a difference, if this run does.
+    /// Compresses a difference vector if the run uses compression.
     ///
     /// # Errors
-    /// If it has another length than the model.
+    /// Fails if its length differs from the model's.
     pub fn pack(&self, difference: &[f32], seed: u64) -> Result<Payload<f32>, CompressError> {
         let Some((packing, _)) = &self.packing else { return Ok(difference.to_vec().into()) };
         let packed = packing.pack(difference, None, seed)?;
         Ok(Payload::packed(packed.decoded, packed.words.iter().map(|word| word.to_bits()).collect()))
     }
 
-    /// The payload that arrived as these words.
+    /// Decodes a received payload.
     ///
     /// # Errors
-    /// If the compressor did not make them.
+    /// Fails if the words are not valid output of the run's compressor.
     pub(super) fn payload(&self, words: Vec<f32>, packed: bool) -> Result<Payload<f32>, CompressError> {
         match &self.packing {
             Some((packing, _)) if packed => {
@@ -60,7 +60,7 @@ impl Form {
     }
 }
 
-/// The words that travel.
+/// Returns the 32-bit words to send for a payload.
 pub(super) fn words(payload: &Payload<f32>) -> &[f32] {
     payload.words().map_or(&**payload, bytemuck::cast_slice)
 }

@@ -1,4 +1,5 @@
-//! Connections of other peers and of operators: accept, TLS with a deadline, and who is at the other end.
+//! Accepts connections from peers and operators, performs the TLS handshake with a timeout, and identifies
+//! the caller.
 
 use identity::{Bundle, Current, Handshakes, Identity, IdentityError, Listen, Revoked, Socket};
 use proto::limits;
@@ -17,33 +18,33 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status, transport::server::Connected};
 
-/// Accepted connections that wait for the server.
+/// Capacity of the queue of accepted connections.
 const READY: usize = 64;
 
-/// A connection of somebody with a certificate.
+/// A connection that is authenticated by a client certificate.
 pub(super) struct Connection {
     io: Pin<Box<dyn Socket>>,
     who: Arc<Identity>,
 }
 
-/// Identity at the other end of a call.
+/// Returns the identity of a request's caller.
 ///
 /// # Errors
-/// Never for calls over [`incoming`].
+/// Never fails for calls that arrive through [`incoming`].
 pub(super) fn caller<T>(request: &Request<T>) -> Result<Arc<Identity>, Status> {
     let who = request.extensions().get::<Arc<Identity>>().cloned();
     who.ok_or_else(|| Status::unauthenticated("a certificate is needed"))
 }
 
-/// The server's side of TLS, for a bundle.
+/// Builds the server's TLS configuration from a bundle.
 ///
 /// # Errors
-/// If the bundle cannot be used.
+/// Fails if the bundle cannot be used.
 pub(super) fn tls(bundle: &Bundle) -> Result<Arc<ServerConfig>, IdentityError> {
     identity::server(Current::new(bundle)?, bundle.authority())
 }
 
-/// Accepts until the handle is dropped.
+/// Accepts connections until the handle is dropped.
 pub(super) fn incoming(
     listener: impl Listen,
     tls: Arc<ServerConfig>,
@@ -60,8 +61,8 @@ pub(super) fn incoming(
 
 async fn open(io: impl Socket, tls: Arc<ServerConfig>, revoked: Revoked) -> Result<Connection, String> {
     let (io, who) = identity::secure(io, tls).await.map_err(|error| error.to_string())?;
-    let who = who.ok_or("it showed no certificate")?;
-    // A revoked one may connect, to be told that it is: each of its calls is refused.
+    let who = who.ok_or("the client presented no certificate")?;
+    // A revoked caller may connect, so that it learns of the revocation when each of its calls is rejected.
     let io: Pin<Box<dyn Socket>> = match revoked.check(&who) {
         Ok(()) => Box::pin(revoked.guard(io, who.clone())),
         Err(_) => io,

@@ -1,4 +1,4 @@
-//! Training in progress: the trainer, the job that has it, and what the last local run left.
+//! Schedules a peer's local training and keeps the results of its last local run.
 
 use super::{
     context::PeerContext,
@@ -20,29 +20,29 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use training::Train;
 
-/// The trainer of a peer, which does one job at a time.
+/// Runs a peer's training jobs, one at a time.
 pub(super) struct LocalTraining {
     context: Arc<PeerContext>,
-    /// Noise and ledgers of this peer; only in private runs.
+    /// The peer's noise and ledgers, in private runs.
     private: Option<Arc<Mutex<PeerPrivacy>>>,
-    /// Least duration of a local run.
+    /// Minimum duration of a local run.
     pace: Duration,
-    /// Trainer, unless it is lent to a job.
+    /// The trainer, or `None` while a job has it.
     trainer: Option<Box<dyn Train>>,
     jobs: JoinSet<()>,
     cancel: CancellationToken,
-    /// Results of the job, which never waits for room: it has two things to tell at most.
+    /// Results from the job. The channel can be unbounded because a job sends at most two.
     results: mpsc::UnboundedReceiver<Outcome>,
     teller: mpsc::UnboundedSender<Outcome>,
-    /// Counter that grows with each incarnation: what was trained for an earlier one is void.
+    /// Incarnation counter. Results from an earlier incarnation are discarded.
     life: u64,
-    /// The machine's round that waits for the trainer.
+    /// Mixing step that is waiting for the trainer.
     wanted: Option<u64>,
-    /// End of the last local run, for relaxed starts.
+    /// Final weights of the last local run, for relaxed initialisation.
     last_end: Option<Arc<Vec<f32>>>,
     /// Summary of the last local run, for the report of its round.
     summary: Option<LocalSummary>,
-    /// Whether the machine has a model of another peer, which was not measured here.
+    /// Whether the current model came from a sponsor and has not been evaluated here yet.
     is_sponsored: bool,
 }
 
@@ -73,10 +73,10 @@ impl LocalTraining {
         }
     }
 
-    /// Waits for what a job has to tell.
+    /// Waits for the next result from a job.
     ///
     /// # Errors
-    /// If it panicked.
+    /// Fails if the job panicked.
     pub(super) async fn next(&mut self) -> Result<Outcome, WorkerError> {
         loop {
             tokio::select! {
@@ -89,13 +89,13 @@ impl LocalTraining {
         }
     }
 
-    /// Notes that the machine wants that round of its own to be trained, and begins if the trainer is there.
+    /// Queues training for a mixing step, and starts it if the trainer is idle.
     pub(super) fn want(&mut self, step: u64, machine: &mut Machine<f32>) {
         self.wanted = Some(step);
         self.start(machine);
     }
 
-    /// Gives the trainer what the machine wants, when both are there.
+    /// Starts the queued training if there is any and the trainer is idle.
     pub(super) fn start(&mut self, machine: &mut Machine<f32>) {
         let Some(step) = self.wanted.filter(|_| self.trainer.is_some()) else { return };
         let repeats = self.context.mixing.repeats;
@@ -151,7 +151,7 @@ impl LocalTraining {
         });
     }
 
-    /// Memory of the last round, for what this one trains and receives.
+    /// Recycles the last round's allocations for training and for incoming vectors.
     fn hand_out(&self, trainer: &mut dyn Train, machine: &mut Machine<f32>) {
         if let Some(memory) = machine.spare() {
             trainer.reuse(memory);
@@ -163,7 +163,7 @@ impl LocalTraining {
         }
     }
 
-    /// Answers for a round of the machine in which mixing goes on and nothing is trained.
+    /// Completes a mixing step that has no training by returning a zero update.
     fn only_mix(&mut self, step: u64) {
         let Some(trainer) = self.trainer.take() else { return };
         let done = vec![0.0; self.context.parameters()].into();
@@ -177,7 +177,8 @@ impl LocalTraining {
         self.trainer = Some(trainer);
     }
 
-    /// Keeps what the next local run and the report of this one need, and gives what the machine gets.
+    /// Stores the data that the next local run and this round's report need, and returns the result for the
+    /// state machine.
     pub(super) fn keep(&mut self, step: u64, trained: PeerUpdate) -> Done<f32> {
         let PeerUpdate { done, end, summary } = trained;
         if let Some(end) = end {
@@ -189,32 +190,32 @@ impl LocalTraining {
         done
     }
 
-    /// Whether work for that incarnation is work for the present one.
+    /// Returns whether `life` is the current incarnation.
     pub(super) fn is_current(&self, life: u64) -> bool {
         life == self.life
     }
 
-    /// Whether no job has the trainer.
+    /// Returns whether no job is running.
     pub(super) fn is_idle(&self) -> bool {
         self.trainer.is_some()
     }
 
-    /// End of the last local run, for relaxed starts.
+    /// Returns the final weights of the last local run, for relaxed initialisation.
     pub(super) fn last_end(&self) -> Option<Arc<Vec<f32>>> {
         self.last_end.clone()
     }
 
-    /// Summary of the last local run, once.
+    /// Takes the summary of the last local run.
     pub(super) fn take_summary(&mut self) -> Option<LocalSummary> {
         self.summary.take()
     }
 
-    /// ε of all that left this peer; only in private runs.
+    /// Returns the total ε that this peer has spent, in private runs.
     pub(super) fn epsilon(&self) -> Option<f64> {
         self.private.as_ref().map(|private| work::lock(private).epsilon())
     }
 
-    /// Begins with another incarnation, for which nothing was trained yet.
+    /// Resets the training state for a new incarnation.
     pub(super) fn start_over(&mut self, is_sponsored: bool) {
         self.life += 1;
         self.is_sponsored = is_sponsored;

@@ -1,5 +1,6 @@
-//! Refusals, told without letting whoever is refused fill the log: one line for each caller and while, which
-//! says how many it stands for.
+//! Rate-limits the logging of rejected calls, so that a caller cannot flood the log.
+//!
+//! Each caller gets one line per interval, with a count of the suppressed lines.
 
 use std::{
     collections::BTreeMap,
@@ -8,17 +9,17 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Time between two log lines about one caller.
+/// Minimum interval between log lines about one caller.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Callers that are remembered: those who are refused need a certificate, so there are few.
+/// Maximum number of tracked callers. Callers need a certificate, so there are few.
 const CALLERS: usize = 1_024;
 
-/// Refusals by caller: when one was told last, and how many were kept back since then.
+/// For each caller, the time of the last log line and the number of rejections suppressed since.
 #[derive(Debug, Default)]
 pub(super) struct LogLimiter(Mutex<BTreeMap<String, (Instant, u64)>>);
 
 impl LogLimiter {
-    /// Notes a refusal; how many were kept back since the last that was told, if this one is to be.
+    /// Records a rejection. If it should be logged, returns the number suppressed since the last log line.
     pub(super) fn note(&self, who: &str, now: Instant) -> Option<u64> {
         let mut callers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((since, kept)) = callers.get_mut(who) {
@@ -36,7 +37,7 @@ impl LogLimiter {
         Some(0)
     }
 
-    /// Tells of a refusal, unless one of that caller was told a moment ago.
+    /// Logs a rejection, unless one was logged recently for the same caller.
     pub(super) fn tell(&self, who: &str, why: &str) {
         if let Some(more) = self.note(who, Instant::now()) {
             tracing::warn!(who, why, more, "refused");

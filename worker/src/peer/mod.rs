@@ -1,10 +1,16 @@
-//! A peer of a decentralised run: the mixing machine of `gossip` with sockets, a clock, a disk and this
-//! crate's trainer around it. No coordinator is needed.
+//! A peer in a decentralised run, which needs no coordinator.
 //!
-//! Reading order: `node` (what happens), `bootstrap` (how it begins), `local_training` and `work` (training), `watch`,
-//! `reachability`, `partition_recovery`, `failure_detector`, `sender_check` and `revoke` (who is there), `finish` (how
-//! it ends), `outbox`, `serve` and `form` (messages out and in), `store` and `slots` (what survives), `round_log`
-//! (metrics).
+//! This module runs the mixing state machine of `gossip` with sockets, a clock, storage and a trainer.
+//! Suggested reading order:
+//!
+//! 1. `node`: the event loop.
+//! 2. `bootstrap` and `finish`: start and exit.
+//! 3. `local_training` and `work`: training.
+//! 4. `watch`, `reachability`, `partition_recovery`, `failure_detector`, `sender_check` and `revoke`:
+//!    membership.
+//! 5. `outbox`, `serve` and `form`: outgoing and incoming messages.
+//! 6. `store` and `slots`: persistent state.
+//! 7. `round_log`: metrics.
 
 mod begin_alike;
 mod bootstrap;
@@ -86,16 +92,16 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::transport::Server;
 use training::{Opened, Train};
 
-/// Events that wait for the node.
+/// Capacity of the node's event queue.
 const EVENTS: usize = 64;
-/// A stopping peer waits so long for the step that is being computed.
+/// Time that a stopping peer waits for the current training step.
 const GRACE: Duration = Duration::from_secs(8);
 
-/// Takes part in a run with a built-in model, or one that a process of the peer's owner answers for, until `stop` or
-/// until it has left. `spec` is the content of the run file.
+/// Runs a peer with a built-in or custom model, until `stop` is cancelled or the peer leaves the run. `spec`
+/// is the parsed run file.
 ///
 /// # Errors
-/// If configuration, run file, certificate or state cannot be used, or training fails.
+/// Fails if the configuration, run file, certificate or state is unusable, or if training fails.
 pub async fn run_with_engine(
     config: Config,
     spec: RunSpec,
@@ -108,26 +114,26 @@ pub async fn run_with_engine(
     run(config, spec, listener, Box::new(trainers), stop).await
 }
 
-/// Surroundings of a peer: how it is reached, how it reaches others, and what time it is.
+/// A peer's network and clock, which simulations can replace.
 #[derive(Debug)]
 pub struct PeerEnvironment<L> {
-    /// Socket to which others connect.
+    /// Listener for incoming connections.
     pub listener: L,
-    /// The address of that, as others know it.
+    /// Address at which other peers reach the listener.
     pub address: SocketAddr,
-    /// Way to reach others.
+    /// Dialler for outgoing connections.
     pub dial: Arc<dyn Dial>,
-    /// Milliseconds since 1970: asked once; from then on this process counts for itself.
+    /// Unix time in milliseconds at start. The peer uses a monotonic clock afterwards.
     pub wall: u64,
-    /// A local run takes at least so long: where computing takes no time, a peer that waits for nobody would otherwise
-    /// never let time pass.
+    /// Minimum duration of a local run. In a simulation where training takes no time, a peer that never waits
+    /// would otherwise stop time from advancing.
     pub pace: Duration,
 }
 
-/// Takes part in a run with any trainer.
+/// Runs a peer with any trainer.
 ///
 /// # Errors
-/// Fails as [`run_with_engine`] does.
+/// Same as [`run_with_engine`].
 pub async fn run(
     config: Config,
     spec: RunSpec,
@@ -145,10 +151,10 @@ pub async fn run(
     run_in(config, spec, place, trainer, stop).await
 }
 
-/// Takes part in a run from any place, also a simulated one.
+/// Runs a peer in the given environment, which may be simulated.
 ///
 /// # Errors
-/// Fails as [`run_with_engine`] does.
+/// Same as [`run_with_engine`].
 pub async fn run_in<L: Listen>(
     config: Config,
     spec: RunSpec,
@@ -161,7 +167,7 @@ pub async fn run_in<L: Listen>(
     start(config, spec, PeerEnvironment { listener, address, dial, wall, pace }, trainer, stop).await
 }
 
-/// Behind pointers: the whole peer would be compiled anew for each program that starts one.
+/// Boxes the peer's future, so that it is not compiled again for every caller.
 fn start(
     config: Config,
     spec: RunSpec,
@@ -220,7 +226,7 @@ async fn take_part(
     let context = Arc::new(PeerContext { name, spec, mixing, net, shared, examples, origin });
     let description = Description { context: Arc::clone(&context), tensors, topology };
     let (machine, last_end, is_sponsored) = if let Some(record) = stored {
-        tracing::info!("going on from the stored state");
+        tracing::info!("resuming from the stored state");
         (
             Machine::resume(context.mixing.config.clone(), record.machine),
             record.last_end.map(|end| end.shared()),
@@ -241,7 +247,7 @@ async fn take_part(
         let is_sponsored = start.model.is_some();
         (start.machine(&context.mixing, &initial), None, is_sponsored)
     };
-    // The machine changes its model in place if nobody else holds it.
+    // Release this reference, so that the state machine can update its model in place.
     drop(initial);
     let patience = Duration::from_secs_f64(context.mixing.evict_after_s);
     let node = Node {
@@ -283,7 +289,7 @@ async fn live(
     }
 }
 
-/// Opens a run: its first model, and the trainer for it.
+/// Builds the run's initial model and returns it with its trainer.
 async fn opened(
     mut trainer: Box<dyn Train>,
     spec: &Arc<RunSpec>,
@@ -298,7 +304,7 @@ async fn opened(
     Ok((opened, trainer))
 }
 
-/// Opens the log of the vectors that reach this peer; only private runs have one.
+/// Opens the log of received vectors, which only private runs have.
 fn receipt_log(config: &Config, spec: &RunSpec, mixing: &Mixing) -> Result<Option<ReceiptLog>, WorkerError> {
     if spec.privacy.is_none() {
         return Ok(None);
@@ -312,14 +318,14 @@ fn receipt_log(config: &Config, spec: &RunSpec, mixing: &Mixing) -> Result<Optio
     ReceiptLog::open(config.state_dir.join(SEEN), &started, mixing.config.barrier).map(Some)
 }
 
-/// Finds the form of the run's vectors on the wire.
+/// Builds the wire format of the run's vectors.
 fn form(mixing: &Mixing, tensors: &[(String, Vec<u64>)]) -> Result<Form, WorkerError> {
     let shape = |(_, shape): &(String, Vec<u64>)| shape.iter().map(|side| *side as usize).collect();
     let shapes: Vec<Vec<usize>> = tensors.iter().map(shape).collect();
     Form::new(mixing, &shapes).map_err(|error| WorkerError::Run(error.to_string()))
 }
 
-/// Checks the topology, and gives its report as JSON for those who ask.
+/// Validates the topology and returns its report as JSON, for status requests.
 fn look_at(mixing: &Mixing, rounds: u64) -> Result<String, WorkerError> {
     let report = mixing.report(rounds);
     tracing::info!("topology of the run\n{}", report.to_string().trim_end());
@@ -329,7 +335,7 @@ fn look_at(mixing: &Mixing, rounds: u64) -> Result<String, WorkerError> {
     Ok(serde_json::to_string(&report).unwrap_or_default())
 }
 
-/// Opens noise and ledgers of a private run; one that begins must fit what is left of the budget.
+/// Opens the noise sampler and ledgers of a private run. A new run must fit the remaining budget.
 fn promise(
     config: &Config,
     spec: &RunSpec,
@@ -381,7 +387,7 @@ fn serve(
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
         let _accepting = accepting;
         if let Err(error) = serving.await {
-            tracing::error!(%error, "this peer serves no more");
+            tracing::error!(%error, "this peer's server has stopped");
         }
     })))
 }

@@ -1,8 +1,10 @@
-//! Connections from one peer to another: TLS to whoever shows a peer's certificate of the same authority, one
-//! connection for small things and one for vectors, so that a full window never delays a small thing.
+//! TLS connections to peers that have a certificate from the same authority.
 //!
-//! Certificates name authority, role and name, and `peer.starling` as the host, because peers move. A peer's
-//! id is the hash of its name.
+//! Control messages and vectors use separate connections, so that a full flow-control window never delays a
+//! control message.
+//!
+//! A certificate contains the authority, role and name. Its host name is always `peer.starling`, because peer
+//! addresses change. A peer's id is the hash of its name.
 
 use identity::{Bundle, Connector, Current, Dial, IdentityError, PEER_HOST, Revoked, Role};
 use proto::{limits, line::PacedChannel, v1::peers_client::PeersClient};
@@ -13,25 +15,25 @@ use std::{
 };
 use tonic::transport::Endpoint;
 
-/// Connecting may take so long.
+/// Timeout for establishing a connection.
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// Connections that are kept. Addresses are told by others: made-up ones must not pile up.
+/// Maximum number of cached connections. Addresses come from other peers, so fake ones must not accumulate.
 const KEPT: usize = 4_096;
 
 /// Purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionKind {
-    /// Small messages.
+    /// Small control messages.
     Small,
-    /// Vectors.
+    /// Vector transfers.
     Vectors,
 }
 
-/// Why a connection to a peer cannot be prepared.
+/// Error in setting up a connection to a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// Key, certificate and authority of the own bundle do not belong together.
+    /// The local bundle's key, certificate and authority do not match.
     #[error("{0}")]
     Bundle(IdentityError),
     /// The address is not HOST:PORT.
@@ -39,7 +41,7 @@ pub enum NetError {
     Address(tonic::transport::Error),
 }
 
-/// Address, purpose, and the name that the other end must show.
+/// Cache key: the address, the connection kind and the name that the remote certificate must have.
 type Key = (String, ConnectionKind, Option<String>);
 
 /// Connections to peers, opened when they are first used.
@@ -50,10 +52,10 @@ pub struct Net {
 }
 
 impl Net {
-    /// Connects as the holder of a bundle: a peer, or an operator who asks peers.
+    /// Creates a connection pool that authenticates with `bundle`, as a peer or an operator.
     ///
     /// # Errors
-    /// If the bundle cannot be used.
+    /// Fails if the bundle cannot be used.
     pub fn new(bundle: &Bundle, dial: Arc<dyn Dial>) -> Result<Self, NetError> {
         let tls = Current::new(bundle).and_then(|current| identity::client(current, bundle.authority()));
         let tls = tls.map_err(NetError::Bundle)?;
@@ -61,16 +63,16 @@ impl Net {
         Ok(Self { connector, known: Arc::default() })
     }
 
-    /// Refuses connections to everybody whose certificate was revoked.
+    /// Refuses connections to peers with revoked certificates.
     #[must_use]
     pub fn except(self, revoked: Revoked) -> Self {
         Self { connector: self.connector.except(revoked), ..self }
     }
 
-    /// A client for whichever peer is at HOST:PORT.
+    /// Returns a client for any peer at `HOST:PORT`.
     ///
     /// # Errors
-    /// If that is no address.
+    /// Fails if the address is invalid.
     pub fn client(
         &self,
         address: &str,
@@ -79,11 +81,11 @@ impl Net {
         self.open(self.connector.clone(), (address.to_owned(), connection_kind, None))
     }
 
-    /// A client for the peer of that name at HOST:PORT: where an address came by a rumour, somebody else
-    /// who answers there must not be taken for it.
+    /// Returns a client that only accepts the named peer at `HOST:PORT`. An address learned through gossip
+    /// may belong to another peer.
     ///
     /// # Errors
-    /// If that is no address.
+    /// Fails if the address is invalid.
     pub fn client_of(
         &self,
         name: &str,

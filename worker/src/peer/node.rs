@@ -1,8 +1,8 @@
-//! The one task of a peer that decides: it gives the mixing machine its events, stores its state before it
-//! does what the machine says, and keeps the time.
+//! A peer's event loop. It feeds events and timers to the mixing state machine, and persists the state before
+//! performing the resulting actions.
 //!
-//! Each part of a node owns its data; what concerns several of them happens here and, as far as it is about who
-//! takes part, in `watch`.
+//! Each component of the node owns its data. Logic that spans components is here, except for membership,
+//! which is in `watch`.
 
 use super::{
     clock::Clock,
@@ -31,10 +31,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Time for the last messages to leave.
+/// Time allowed for sending the last messages after leaving.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// The peer, once it has begun.
+/// A peer that has joined the run.
 pub(super) struct Node {
     pub(super) context: Arc<PeerContext>,
     pub(super) machine: Machine<f32>,
@@ -43,31 +43,31 @@ pub(super) struct Node {
     pub(super) outbox: Outbox,
     pub(super) training: LocalTraining,
     pub(super) round_log: RoundLog,
-    /// Log of received vectors; only in private runs.
+    /// Log of received vectors, in private runs.
     pub(super) receipts: Option<ReceiptLog>,
     pub(super) reachability: Reachability,
     pub(super) revocations: RevocationLists,
     pub(super) recovery: PartitionRecovery,
     pub(super) description: Description,
-    /// End with the run; `None`: the peer stays until it is stopped.
+    /// Detects the end of the run. With `None`, the peer runs until it is stopped.
     pub(super) finish: Option<Finish>,
     /// Whether an operator has asked this peer to leave the run.
     pub(super) leaving: bool,
 }
 
-/// Ways in which a peer ends.
+/// Reason why a peer exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
-    /// It was told to stop; its state is kept.
+    /// The peer was stopped and its state is kept.
     Stopped,
-    /// It left the run and handed over what it held.
+    /// The peer left the run and handed over its model and push-sum weight.
     Left,
-    /// All rounds are done, here and at every other member.
+    /// This peer and all other members completed all rounds.
     Done,
 }
 
 impl Node {
-    /// Lives until told to stop, or until it has left.
+    /// Runs the event loop until the peer is stopped, leaves or finishes.
     pub(super) async fn run(
         mut self,
         mut inputs: mpsc::Receiver<Input>,
@@ -97,9 +97,10 @@ impl Node {
             if self.recovery.is_evicted() && !self.leaving {
                 self.come_back().await?;
             }
-            // Also one that was given up while it was leaving: the others have fenced what it held.
+            // A peer that was evicted while leaving also exits, because the others have already fenced its
+            // push-sum weight.
             if self.leaving && (self.recovery.is_evicted() || self.machine.phase() == Phase::Over) {
-                // Time for the farewell; a later start is another incarnation's.
+                // Let the last messages go out, then delete the state so that a restart is a new incarnation.
                 sleep(FAREWELL).await;
                 let _ = std::fs::remove_file(self.store.path("state"));
                 break Ended::Left;
@@ -165,7 +166,7 @@ impl Node {
         }
     }
 
-    /// One event: the machine decides, its state is stored, then it happens.
+    /// Handles one event: runs the state machine, persists its state, and then performs its actions.
     pub(super) async fn drive(&mut self, event: Event<f32>) -> Result<(), WorkerError> {
         let settles = match &event {
             Event::Trained { .. } | Event::Membership(_) | Event::Leave | Event::Start => true,
@@ -177,10 +178,12 @@ impl Node {
         let held = self.machine.holding();
         let actions = self.machine.handle(event, self.clock.now());
         let decided = actions.iter().any(|action| !matches!(action, Action::WakeAt(_) | Action::Ignored(_)));
-        // Whatever the event was: a peer that leaves hands everything over when it hears that it may.
+        // Check this for every event, because a leaving peer hands over everything as soon as it is allowed
+        // to.
         let moved = self.machine.holding() != held
             || actions.iter().any(|action| !matches!(action, Action::WakeAt(_) | Action::Send(_)));
-        // An evicted life is not kept: whoever dies before it has come back resumes the one before, and hears again.
+        // Never persist an evicted state. After a crash, the peer resumes from the previous state and learns
+        // of the eviction again.
         let evicted = actions.contains(&Action::Evicted);
         if !evicted && (moved || settles && decided) {
             self.save().await?;
@@ -211,9 +214,9 @@ impl Node {
             Action::Epoch { number, account, fallback } => {
                 let members = self.machine.membership().live().len();
                 let account = account.value();
-                tracing::info!(epoch = number, members, account, "who takes part");
+                tracing::info!(epoch = number, members, account, "membership changed");
                 if let Some(why) = fallback {
-                    tracing::warn!(why, "a ring takes the topology's place");
+                    tracing::warn!(why, "falling back to a ring topology");
                 }
                 self.tell_everybody();
             }
@@ -249,13 +252,12 @@ impl Node {
         Ok(())
     }
 
-    /// The round before `step` is over: tells everybody how this peer stands, and notes it.
+    /// Reports the round before `step` to all members and records it in the metrics log.
     fn report(&mut self, step: u64, measured: ModelSummary) {
         let ModelSummary { sketch, correction, digest, scores } = measured;
         let round = self.context.rounds_done(step).saturating_sub(1);
         let summary = self.training.take_summary();
-        // In a private run a peer learns of others by the vectors on its own edges alone: a sketch would tell all
-        // of them more.
+        // Send no sketches in a private run, where a peer may only learn from the vectors on its own edges.
         let told = self.context.spec.privacy.is_none();
         let bytes = |values: &[f32]| if told { bytemuck::cast_slice(values).to_vec() } else { Vec::new() };
         let report = v1::PeerReport {
@@ -290,12 +292,13 @@ impl Node {
         tracing::info!(round, of = self.context.spec.rounds, "round done");
     }
 
-    /// Whether every round is done.
+    /// Returns whether this peer has completed all rounds.
     pub(super) fn finished(&self) -> bool {
         self.context.rounds_done(self.machine.round()) >= self.context.spec.rounds
     }
 
-    /// Whether the peer ends with its run, and nobody needs it any more. Asks the others meanwhile.
+    /// Returns whether the peer should exit because all members have finished. Polls the others until they
+    /// have.
     fn is_done_everywhere(&mut self) -> bool {
         let is_done = self.finished() && self.training.is_idle() && self.round_log.is_written();
         let Some(finish) = self.finish.as_mut().filter(|_| is_done) else { return false };

@@ -1,6 +1,8 @@
-//! Messages to other peers: small ones in order, of vectors the newest of each kind, each until the other
-//! end has it whole. Losing one is allowed, since the mixing machine repeats what has no answer; what has
-//! arrived of a vector stays there, and a repetition goes on from it.
+//! Sends messages to other peers.
+//!
+//! Control messages are sent in order. For vectors, only the newest of each kind is sent, with retries. A
+//! message may be lost, because the mixing state machine repeats unanswered messages. A repeated transfer
+//! resumes from the bytes that already arrived.
 
 use super::{
     form::words,
@@ -33,18 +35,18 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 
-/// Small messages to one peer that wait.
+/// Capacity of the queue of control messages for one peer.
 const QUEUE: usize = 64;
-/// Tries of a vector, one after the other; then the machine's repetition is the next.
+/// Attempts to send a vector before leaving the retry to the state machine.
 const TRIES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(150);
 
-/// Calls to a peer, as far as they tell whether it can be reached.
+/// Recent call results for a peer, which indicate whether it is reachable.
 #[derive(Default)]
 struct Calls {
-    /// Moment since when nothing gets through, if that is so.
+    /// Time since which all calls have failed, if they have.
     silent_since: Option<Instant>,
-    /// Beginning of the last call that got through.
+    /// Start time of the last successful call.
     answered: Option<Instant>,
 }
 
@@ -56,7 +58,7 @@ impl Silence {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// After a call that began at that time.
+    /// Records the result of a call that started at `began`.
     fn note(&self, began: Instant, got_through: bool) {
         let mut calls = self.lock();
         if got_through {
@@ -67,17 +69,17 @@ impl Silence {
     }
 }
 
-/// A try to hand a vector over that has failed.
+/// A failed attempt to send a vector.
 #[derive(Debug)]
 struct FailedTry {
     why: String,
-    /// Whether the other end was taking the vector when it broke off.
+    /// Whether the receiver had started accepting the vector when the attempt failed.
     is_halfway: bool,
 }
 
 impl FailedTry {
-    /// Moment since when nothing gets through, as far as a try tells that began and failed then. That a long transfer
-    /// breaks off says nothing of the time before: most often the other end has just started anew.
+    /// Returns the time from which this failure shows the peer to be unreachable. An interrupted transfer
+    /// counts only from its failure, because the receiver has usually just restarted.
     fn silent_since(&self, began: Instant, failed: Instant) -> Instant {
         if self.is_halfway { failed } else { began }
     }
@@ -89,7 +91,7 @@ impl From<String> for FailedTry {
     }
 }
 
-/// Whether the other end has answered, be it with a refusal.
+/// Returns whether the peer responded, even if only with a rejection.
 fn answered(status: &Status) -> bool {
     !matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded)
 }
@@ -103,7 +105,7 @@ struct Mailbox {
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
-/// Vectors for one peer: at most one transfer and one answer, since a link has no more.
+/// Outgoing vectors for one peer. A link has at most one transfer and one answer at a time.
 #[derive(Default)]
 struct Vectors {
     waiting: Mutex<Waiting>,
@@ -112,13 +114,14 @@ struct Vectors {
 
 #[derive(Default)]
 struct Waiting {
-    /// Transfer and answer that wait, in this order.
+    /// The queued transfer and the queued answer, in that order.
     next: [Option<Envelope<f32>>; 2],
-    /// Is being handed over.
+    /// The message that is being sent.
     doing: Option<Key>,
 }
 
-/// Key that tells two messages with vectors apart: whether it is an answer, both incarnations, number.
+/// Identifies a vector message: whether it is an answer, the sender's and receiver's incarnations, and its
+/// sequence number.
 type Key = (bool, u64, u64, u64);
 
 fn key(envelope: &Envelope<f32>) -> Option<Key> {
@@ -130,12 +133,12 @@ fn key(envelope: &Envelope<f32>) -> Option<Key> {
     Some((kind, envelope.from.incarnation, envelope.to.incarnation, seq))
 }
 
-/// All mailboxes.
+/// The outgoing queues for all peers.
 pub(super) struct Outbox {
     net: Net,
     about: Arc<About>,
     boxes: BTreeMap<u64, Mailbox>,
-    /// Bytes of vectors and masses that were handed over.
+    /// Bytes of vectors and push-sum weights that were delivered.
     sent: Arc<AtomicU64>,
     refusals: Arc<LogLimiter>,
 }
@@ -151,12 +154,12 @@ impl Outbox {
         }
     }
 
-    /// Bytes of vectors and masses that were handed over so far.
+    /// Returns the bytes of vectors and push-sum weights delivered so far.
     pub(super) fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// Notes the address of a peer, which may have moved.
+    /// Sets or updates the address of a peer.
     pub(super) fn locate(&mut self, name: &str, address: &str) {
         let id = peers::id_of(name);
         if let Some(known) = self.boxes.get(&id) {
@@ -187,18 +190,18 @@ impl Outbox {
         self.boxes.insert(id, Mailbox { silence, address: sender, small, vectors, _tasks: tasks });
     }
 
-    /// Time for which nothing has got through to a peer.
+    /// Returns how long calls to a peer have been failing.
     pub(super) fn silent(&self, id: u64) -> Duration {
         let since = self.boxes.get(&id).and_then(|mailbox| mailbox.silence.lock().silent_since);
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Beginning of the last call that a peer has answered.
+    /// Returns the start time of the last call that a peer answered.
     pub(super) fn answered(&self, id: u64) -> Option<Instant> {
         self.boxes.get(&id).and_then(|mailbox| mailbox.silence.lock().answered)
     }
 
-    /// Sends a machine's message.
+    /// Sends a message from the mixing state machine.
     pub(super) fn send(&self, envelope: Envelope<f32>) {
         let Some(mailbox) = self.boxes.get(&envelope.to.id) else { return };
         let (message, payload) = peers::write(&envelope);
@@ -214,10 +217,10 @@ impl Outbox {
         }
     }
 
-    /// Sends something small.
+    /// Queues a control message.
     pub(super) fn tell(&self, to: u64, body: v1::tell_request::Body) {
         if let Some(mailbox) = self.boxes.get(&to) {
-            // A full queue is a peer that cannot be reached: what it misses is repeated.
+            // A full queue means that the peer is unreachable. Dropped messages are repeated later.
             let run = self.about.run.to_vec();
             let _ = mailbox.small.try_send(v1::TellRequest { run, body: Some(body) });
         }
@@ -239,10 +242,10 @@ async fn tell(line: Line, mut queue: mpsc::Receiver<v1::TellRequest>) {
                 if status.code() == Code::Unauthenticated {
                     line.refusals.tell(&line.name, status.message());
                 }
-                tracing::debug!(address, code = ?status.code(), why = status.message(), "not told");
+                tracing::debug!(address, code = ?status.code(), why = status.message(), "a control message was not delivered");
                 sleep(PAUSE).await;
             }
-            Err(_) => tracing::debug!(address, "not told in time"),
+            Err(_) => tracing::debug!(address, "a control message timed out"),
         }
     }
 }
@@ -275,7 +278,7 @@ async fn hand(line: Line, vectors: Arc<Vectors>, sent: Arc<AtomicU64>) {
                             to = envelope.to.id,
                             seq = key.3,
                             why = failed.why,
-                            "a vector was not handed over"
+                            "a vector was not delivered"
                         );
                         let newer = {
                             let waiting = vectors.waiting.lock().unwrap_or_else(PoisonError::into_inner);
@@ -295,14 +298,14 @@ async fn hand(line: Line, vectors: Arc<Vectors>, sent: Arc<AtomicU64>) {
 
 fn take(vectors: &Vectors) -> Option<(Envelope<f32>, Key)> {
     let mut waiting = vectors.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-    // Answers first: somebody waits for them.
+    // Send answers first, because the other peer is waiting for them.
     let envelope = waiting.next[1].take().or_else(|| waiting.next[0].take())?;
     let key = key(&envelope)?;
     waiting.doing = Some(key);
     Some((envelope, key))
 }
 
-/// A vector's bytes, shared with the ledger.
+/// A vector's bytes, shared with the state machine's transfer ledger without copying.
 struct Shared(Payload<f32>);
 
 impl AsRef<[u8]> for Shared {
@@ -311,7 +314,8 @@ impl AsRef<[u8]> for Shared {
     }
 }
 
-/// One try; the bytes that the message has when it was handed over by this one.
+/// Makes one attempt to send a vector. Returns the message's size in bytes, or 0 if the receiver already had
+/// it.
 async fn attempt_one(line: &Line, envelope: &Envelope<f32>) -> Result<u64, FailedTry> {
     let (message, payload) = peers::write(envelope);
     let Some(payload) = payload else { return Ok(0) };
@@ -355,15 +359,16 @@ async fn attempt_one(line: &Line, envelope: &Envelope<f32>) -> Result<u64, Faile
                 let start = start.take().ok_or_else(|| "asked twice to start".to_owned())?;
                 start.send(ready.offset).map_err(|_| "the connection closed".to_owned())?;
             }
-            // Already there before a byte was sent: not counted twice.
+            // If the receiver had the vector before any byte was sent, do not count it again.
             Reply::Taken(_) => return Ok(if start.is_some() { 0 } else { bytes }),
         }
     }
 }
 
 async fn next_reply(replies: &mut Streaming<v1::HandReply>) -> Result<Reply, String> {
-    // The whole may take longer on a slow line, but then chunks go out and the window moves.
-    let reply = timeout(STALL * 6, replies.message()).await.map_err(|_| "nothing moved".to_owned())?;
+    // Use a long timeout, because the reply only comes after the whole vector has crossed a possibly slow
+    // link.
+    let reply = timeout(STALL * 6, replies.message()).await.map_err(|_| "the transfer stalled".to_owned())?;
     let reply = reply.map_err(|status| told(&status))?;
     reply.and_then(|reply| reply.body).ok_or_else(|| "closed without a receipt".to_owned())
 }

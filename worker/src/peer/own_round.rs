@@ -1,5 +1,7 @@
-//! A peer's part of a round with an algorithm that somebody has written for the run: its formulas say where to train,
-//! and what to exchange. The same for peers with sockets and for simulations.
+//! A peer's round under a custom algorithm, whose formulas give the starting weights and the vectors to
+//! exchange.
+//!
+//! Real peers and simulations share this code.
 
 use algorithms::{
     Vector,
@@ -9,16 +11,16 @@ use gossip::machine::{Done, OwnRequest};
 use proto::spec::RunSpec;
 use std::sync::Arc;
 
-/// A round in the making.
+/// Inputs of one round of a custom algorithm.
 #[derive(Debug, Clone, Copy)]
 pub struct OwnRound<'a> {
-    /// The algorithm.
+    /// The custom algorithm's formulas.
     pub program: &'a PeerProgram,
-    /// What the mixing machine gave.
+    /// The request from the mixing state machine.
     pub request: &'a OwnRequest<f32>,
-    /// The run, which says the learning rates.
+    /// Run specification, which sets the learning rates.
     pub spec: &'a RunSpec,
-    /// Number of the round, from 0.
+    /// Round number, starting at 0.
     pub round: u64,
 }
 
@@ -33,12 +35,12 @@ impl OwnRound<'_> {
         PeerVectors { mixed, kept: kept.as_deref(), length: *parameters, lr: self.lr(), lr_before }
     }
 
-    /// Weights with which the local run begins.
+    /// Returns the initial weights of the local run.
     pub fn start(&self) -> Vector {
         Arc::new(self.program.start(&self.vectors()))
     }
 
-    /// The answer to the machine after a local run from `start` to `end`.
+    /// Builds the state machine's result from a local run that moved the weights from `start` to `end`.
     pub fn answer(&self, start: &[f32], end: Vec<f32>, steps: u32) -> Done<f32> {
         let result = self.program.finish(&self.vectors(), start, end, steps);
         self.request.answer(result.sent, result.kept, self.lr())

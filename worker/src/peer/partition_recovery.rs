@@ -1,14 +1,14 @@
-//! After a partition in which both sides have given each other up: the smaller side comes back to the larger one,
-//! and takes its view. Merging the two views would evict everybody.
+//! Recovers from a network partition in which each side has evicted the other.
 //!
-//! So a single peer that was cut off cannot evict all others. A peer that is there but was given up is told
-//! of the view. The side with fewer live members (of equally many, the one without the lowest id) takes the
-//! other's view, a sponsor's round and model, and a new incarnation. An evicted life is never stored: a peer
-//! that dies before it has come back hears of its eviction again.
+//! Merging the two membership views would evict every peer, so the smaller side rejoins the larger one. This
+//! also stops one isolated peer from evicting all others. A tie goes to the side with the lowest id. A
+//! reachable but evicted peer is sent the current view. It adopts that view, a sponsor's round and model, and
+//! a new incarnation. An evicted state is never persisted, so a peer that crashes before rejoining learns of
+//! its eviction again.
 //!
-//! A peer may also have been away for too short a time to be given up, and yet the others have gone on without it. Then
-//! it gives itself up: it would train all rounds that it has missed alone, while the others wait for it or after their
-//! end.
+//! A peer can also fall far behind without being away long enough to be evicted. It then evicts itself and
+//! rejoins. Otherwise it would train all the missed rounds alone, while the others wait or after they have
+//! finished.
 
 use super::{
     begin_alike::FirstMarks,
@@ -26,29 +26,30 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Nobody is answered more often: two who answer each other would never end. Nor is a way back tried more often.
+/// Minimum interval between replies to the same peer, which prevents reply loops, and between attempts to
+/// rejoin.
 const PAUSE: Duration = Duration::from_millis(500);
-/// A peer that comes back more rounds behind than that, or ahead, takes a sponsor's model and round. Fewer it makes up
-/// for by itself, and nothing that it has trained is lost.
+/// A rejoining peer that is more than this many rounds behind or ahead adopts a sponsor's model and round.
+/// Otherwise it catches up itself and keeps its training.
 const BEHIND: u64 = 5;
-/// Time for which an evicted peer looks for somebody who says how far the others are, before it goes on with its own
-/// model. News of the eviction may arrive before the failure detector counts any other peer as reachable.
+/// Time that an evicted peer spends looking for the others' round before it continues with its own model.
+/// News of the eviction may arrive before the failure detector counts any other peer as reachable.
 const SEARCH: Duration = Duration::from_secs(15);
 
 /// Reaction to another peer's view of the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum View {
-    /// It brings news.
+    /// Merge the view into this peer's view.
     Merge,
-    /// Its sender does not know what has become of its side, and is told.
+    /// The sender's view is outdated, so reply with this peer's view.
     Answer,
-    /// It is that of the larger side, which has given this peer up.
+    /// Adopt the view, because it comes from a larger side that has evicted this peer.
     Yield,
 }
 
 /// Compares the view of `me` with that of the sender `from`.
 pub(super) fn compare(me: Member, mine: &Membership, from: Member, theirs: &Membership) -> View {
-    // They may still know the life before of one who came back without them.
+    // Compare by id, because they may only know an earlier incarnation of this peer.
     let given_up = theirs.all().any(|(member, gone)| member.id == me.id && gone);
     let against = (theirs.is_gone(me) && !mine.is_live(from)) || (given_up && mine.is_gone(from));
     match (against, mine.is_gone(from)) {
@@ -58,32 +59,32 @@ pub(super) fn compare(me: Member, mine: &Membership, from: Member, theirs: &Memb
     }
 }
 
-/// Live members; of equally many the side with the lowest id counts as the larger.
+/// Returns a sort key for the size of a side: the number of live members, with ties won by the lowest id.
 fn size(view: &Membership) -> (usize, Option<Reverse<u64>>) {
     let live = view.live();
     (live.len(), live.first().map(|member| Reverse(member.id)))
 }
 
-/// Way back of a peer that others have given up.
+/// State for rejoining the run after an eviction.
 #[derive(Debug, Default)]
 pub(super) struct PartitionRecovery {
-    /// Whether this incarnation was evicted and the next one has not begun.
+    /// Whether this incarnation was evicted and the next one has not started yet.
     evicted: bool,
-    /// View of a larger side, to which this peer comes back.
+    /// View of the larger side that this peer will rejoin.
     larger: Option<Membership>,
-    /// Peers that were told of this peer's view, and when they last were.
+    /// Time at which each peer was last sent this peer's view.
     answered: BTreeMap<u64, Instant>,
-    /// Last time in which this peer went on without somebody.
+    /// The most recent period in which this peer continued without an unreachable member.
     apart: Option<Apart>,
-    /// Peer that has gone on without this one.
+    /// Id of a peer that has advanced without this one.
     ahead: Option<u64>,
-    /// Moment when nobody gave the model that is needed, or said how far the others are.
+    /// Time of the last failed attempt to get a model or the others' round.
     failed: Option<Instant>,
-    /// Beginning of the search for somebody who says how far the others are.
+    /// Start of the search for a peer that reports the others' round.
     searching_since: Option<Instant>,
 }
 
-/// Rounds that a peer does without somebody whom it cannot reach, as on one side of a cut.
+/// A range of rounds that a peer completed without an unreachable member, as on one side of a partition.
 #[derive(Debug)]
 struct Apart {
     first: u64,
@@ -92,21 +93,21 @@ struct Apart {
 }
 
 impl Apart {
-    /// Whether a peer in that round has made up for what it was behind then. It does so by itself, since it would lose
-    /// what it has trained, and for as many rounds at most.
+    /// Returns whether the catch-up period has ended by `round`. After a partition, a peer catches up itself
+    /// so as to keep its training, for at most as many rounds as the partition lasted.
     fn is_made_up(&self, round: u64) -> bool {
         self.is_over && round > 2 * self.last - self.first
     }
 }
 
-/// Beginning of the incarnation that follows an eviction.
+/// Initial state of the incarnation that follows an eviction.
 pub(super) struct NextLife {
     pub(super) me: Member,
     pub(super) membership: Membership,
     pub(super) round: u64,
-    /// Model to go on from.
+    /// Model to continue from.
     pub(super) model: Arc<Vec<f32>>,
-    /// Whether it is a sponsor's.
+    /// Whether the model came from a sponsor.
     pub(super) is_sponsored: bool,
 }
 
@@ -115,18 +116,18 @@ impl PartitionRecovery {
         self.evicted
     }
 
-    /// Notes that others have given this incarnation up.
+    /// Records that this incarnation was evicted.
     pub(super) fn evict(&mut self) {
         self.evicted = true;
     }
 
-    /// Gives this incarnation up in favour of a larger side with that view.
+    /// Evicts this incarnation in order to rejoin the larger side with this view.
     pub(super) fn yield_to(&mut self, larger: Membership) {
         self.larger = Some(larger);
         self.evicted = true;
     }
 
-    /// Whether a peer may be told this one's view, which it was not told a moment ago; notes that it is.
+    /// Returns whether this peer's view may be sent to `id` again, and records the time if so.
     pub(super) fn may_answer(&mut self, id: u64) -> bool {
         let may = self.answered.get(&id).is_none_or(|at| at.elapsed() > PAUSE);
         if may {
@@ -135,7 +136,7 @@ impl PartitionRecovery {
         may
     }
 
-    /// Notes whether this peer, in that round, goes on without somebody whom it cannot reach.
+    /// Records whether this peer is running `round` without an unreachable member.
     pub(super) fn go_on(&mut self, round: u64, is_apart: bool) {
         self.apart = match self.apart.take().filter(|apart| !apart.is_made_up(round)) {
             Some(apart) if is_apart => Some(Apart { last: round, is_over: false, ..apart }),
@@ -144,13 +145,13 @@ impl PartitionRecovery {
         };
     }
 
-    /// Notes that this peer does not go on, but waits for the network.
+    /// Records that this peer has paused to wait for the network.
     pub(super) fn stand_still(&mut self) {
         self.apart = None;
     }
 
-    /// Whether this peer, in that round, has to join the others anew, since `by` has done `missed` rounds without it;
-    /// notes who that is.
+    /// Returns whether this peer must rejoin because the peer `by` has completed `missed` rounds without it.
+    /// If so, remembers `by` as the preferred sponsor.
     pub(super) fn is_left_behind(&mut self, round: u64, by: u64, missed: u64) -> bool {
         let is_left_behind =
             missed > BEHIND && self.apart.as_ref().is_none_or(|apart| apart.is_made_up(round));
@@ -160,8 +161,9 @@ impl PartitionRecovery {
         is_left_behind
     }
 
-    /// Finds the next incarnation of a peer whom everybody has given up: with its own model if it was only cut off,
-    /// with a sponsor's if the others have gone on. `None`: nobody says at the moment whether they have, or gives a model.
+    /// Builds the next incarnation of an evicted peer. It keeps its own model if it is still close to the
+    /// others' round, and otherwise takes a sponsor's. Returns `None` if no peer can currently provide the
+    /// round or a model.
     pub(super) async fn next_life(
         &mut self,
         context: &PeerContext,
@@ -186,13 +188,13 @@ impl PartitionRecovery {
             let Some(reply) = asked.filter(|reply| reply.begun) else { continue };
             if let Some(Ok(theirs)) = reply.membership.map(proto::peers::read_membership) {
                 me = me.max(theirs.next(old.id));
-                // Not merged: what one knows oneself may be that one's side gave up everybody.
+                // Replace the view instead of merging, because this side may have evicted all the others.
                 if theirs.live().len() >= membership.live().len() {
                     membership = theirs;
                 }
             }
             let few = BEHIND * context.mixing.repeats;
-            // Where somebody has gone on without this peer, one that is as far behind has been away as well.
+            // If some peer is known to be ahead, skip peers that are as far behind as this one.
             if self.ahead.is_some() && reply.round <= round + few {
                 continue;
             }
@@ -221,13 +223,13 @@ impl PartitionRecovery {
         Some(NextLife { me, membership, round, model, is_sponsored })
     }
 
-    /// Tells whether a peer that has not learned how far the others are keeps looking; the first call starts the time.
+    /// Returns whether to keep looking for the others' round. The first call starts the timer.
     fn is_searching(&mut self, now: Instant) -> bool {
         now - *self.searching_since.get_or_insert(now) <= SEARCH
     }
 
-    /// Peers to ask for a model: first the one that has gone on without this peer, then members of the side to which
-    /// this one comes back, last those who were given up with it.
+    /// Returns candidate sponsors in order: the peer known to be ahead, members of the side being rejoined,
+    /// and then other evicted peers.
     fn sponsors(&self, peers: &Reachability, me: u64, membership: &Membership) -> Vec<Contact> {
         let live: BTreeSet<u64> = membership.live().iter().map(|member| member.id).collect();
         let mut contacts = peers.others(me);
@@ -247,7 +249,7 @@ mod tests {
         Member { id, incarnation: 7 }
     }
 
-    /// Members 0 to 4 of which some were evicted.
+    /// Builds a view of members 0 to 4, with those in `without` evicted.
     fn view(without: &[u64]) -> Membership {
         let mut view = Membership::new((0..5).map(member));
         for id in without {
@@ -284,25 +286,25 @@ mod tests {
         let (large, small) = (view(&[3, 4]), view(&[0, 1, 2]));
         assert_eq!(compare(member(3), &small, member(0), &large), View::Yield);
         assert_eq!(compare(member(0), &large, member(3), &small), View::Answer);
-        // If both sides are equal, that with the lowest id goes on.
+        // If the sides are the same size, the one with the lowest id wins.
         let (low, high) = (view(&[2, 3, 4]), view(&[0, 1, 4]));
         assert_eq!(compare(member(3), &high, member(0), &low), View::Yield);
         assert_eq!(compare(member(0), &low, member(3), &high), View::Answer);
-        // So do those who came back to each other in between, of which the other side has not heard.
+        // The same holds for a peer with a new incarnation that the other side has not seen.
         let (mut again, of_2) = (high.clone(), |incarnation| Member { id: 2, incarnation });
         again.evict(of_2(7));
         again.admit(of_2(8));
         assert_eq!(compare(of_2(8), &again, member(0), &low), View::Yield);
         assert_eq!(compare(member(0), &low, of_2(8), &again), View::Answer);
-        // Given up by its own side.
+        // A peer evicted by its own side merges the view.
         assert_eq!(compare(member(3), &view(&[]), member(0), &large), View::Merge);
-        // An evicted one that has slept through it is told, and believes it.
+        // A peer that missed its eviction is sent the current view.
         assert_eq!(compare(member(0), &large, member(3), &view(&[])), View::Answer);
-        // One that has come back already tells the view to which it came back.
+        // A peer that has already rejoined sends the view that it adopted.
         let mut back = large.clone();
         back.admit(Member { id: 4, incarnation: 8 });
         assert_eq!(compare(member(0), &large, Member { id: 4, incarnation: 8 }, &back), View::Merge);
-        // A newcomer of the other side speaks for it.
+        // A new member of the other side is treated as part of that side.
         let mut joined = small.clone();
         joined.admit(member(9));
         assert_eq!(compare(member(0), &large, member(9), &joined), View::Answer);

@@ -1,5 +1,6 @@
-//! A peer's part of a round between what the mixing machine asks for and what it gets: the same for peers with
-//! sockets and for simulations, whatever drives the machine.
+//! Converts the mixing state machine's training request into a local run, and the result back.
+//!
+//! Real peers and simulations share this code.
 
 use algorithms::{
     Vector,
@@ -15,21 +16,21 @@ use std::fmt::Display;
 use std::sync::Arc;
 use training::{TrainError, TrainJob};
 
-/// A local run in the making.
+/// Inputs of a peer's local run.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerRound<'a> {
-    /// The run.
+    /// Run specification.
     pub spec: &'a Arc<RunSpec>,
-    /// The algorithm's local rule.
+    /// The algorithm's local training settings.
     pub local: &'a Local,
     /// The training round.
     pub round: u64,
-    /// End of the last local run, for relaxed starts.
+    /// Final weights of the last local run, for relaxed initialisation.
     pub last_end: Option<&'a [f32]>,
 }
 
 impl PeerRound<'_> {
-    /// Makes the order to train from `model`; `shift` is added to each gradient. Lengths are d.
+    /// Builds the job that trains from `model`. `shift` is added to each gradient and has the model's length.
     pub fn job(&self, model: &Vector, shift: Option<Vector>) -> TrainJob {
         let Self { spec, local, round, last_end } = *self;
         let last = last_end.filter(|last| local.relax != 0.0 && last.len() == model.len());
@@ -50,11 +51,13 @@ impl PeerRound<'_> {
     }
 }
 
-/// Makes the answer to the machine after that change of `model`, in `steps` steps of size `step`. `pack` compresses the
-/// difference from the public copy, which is counted from `origin`, where differences are what travels.
+/// Builds the state machine's result from the `change` to `model`, made in `steps` steps of size `step`.
+///
+/// If the run exchanges differences, `pack` compresses the difference from the public copy, which is relative
+/// to `origin`.
 ///
 /// # Errors
-/// Fails if `pack` does.
+/// Fails if `pack` fails.
 pub fn answer<E: Display>(
     request: TrainRequest<f32>,
     model: &[f32],
@@ -69,12 +72,12 @@ pub fn answer<E: Display>(
     Ok(request.answer(change, step, steps, difference))
 }
 
-/// The seed of a peer's compression in a round; `draw` is the peer's.
+/// Derives the compression seed for a round from the peer's seed `draw`.
 pub fn difference_seed(draw: u64, round: u64) -> u64 {
     seed::derive(draw, "difference", &[round])
 }
 
-/// The local rule of a decentralised algorithm as the local plan of the federated ones.
+/// Converts a decentralised algorithm's local settings into a `LocalPlan`.
 fn plan(local: &Local) -> LocalPlan {
     LocalPlan {
         prox: local.prox as f32,

@@ -1,12 +1,14 @@
-//! A peer's own promise: in a private run its change of the model is shortened, gets exact noise and is paid
-//! for in the peer's own ledger before the mixing machine hears of it. All that others ever see (models,
-//! shares, sketches, digests) is made of that.
+//! Local differential privacy for a peer.
 //!
-//! Against whom: everybody who sees all messages, since nobody has to be trusted. What single peers learn of
-//! each other is less; `starling privacy pairwise` says how much.
+//! In a private run, each model update is clipped, noised with an exact sampler and charged to the peer's
+//! ledger before it reaches the mixing state machine. Everything that others see (models, shares, sketches
+//! and digests) derives from these updates.
 //!
-//! Each change that may have left is paid for, also where a round is done twice (after an eviction, or when a
-//! peer joins anew). When the budget has no room for another, the peer goes on mixing and trains no more.
+//! The guarantee holds against an observer of all messages, so no party has to be trusted. Individual peers
+//! learn less, which `starling privacy pairwise` quantifies.
+//!
+//! Every update that may have been released is charged, even if a round is repeated after an eviction or a
+//! rejoin. Once the budget is exhausted, the peer stops training but continues to mix.
 
 use crate::{
     client_state,
@@ -21,7 +23,7 @@ use proto::spec::RunSpec;
 use std::{fs::File, num::NonZeroU64, path::Path};
 use training::draw_key;
 
-/// A peer's promise, its noise and its ledgers.
+/// A peer's privacy settings, noise sampler and ledgers.
 #[derive(Debug)]
 pub(super) struct PeerPrivacy {
     spec: PrivacySpec,
@@ -30,16 +32,16 @@ pub(super) struct PeerPrivacy {
     run: String,
     dataset: String,
     ledgers: Ledgers,
-    /// One process at a time pays from a ledger.
+    /// Lock that lets only one process charge the ledgers at a time.
     _lock: Option<File>,
 }
 
 impl PeerPrivacy {
-    /// The promise of a run for a model of `length` scalars, with the ledgers of that folder; `None`: the run
-    /// promises nothing. `shared`: other runs use the folder, too, so that it needs a lock of its own.
+    /// Sets up privacy for a model with `length` parameters, using the ledgers in `folder`. Returns `None` if
+    /// the run is not private. If `shared`, other runs also use the folder, so it gets its own lock.
     ///
     /// # Errors
-    /// If no noise keeps the promise, or the ledgers cannot be used.
+    /// Fails if no noise level meets the guarantee or the ledgers cannot be used.
     pub(super) fn open(
         spec: &RunSpec,
         folder: &Path,
@@ -79,8 +81,8 @@ impl PeerPrivacy {
         })
     }
 
-    /// Whether so many rounds fit what is left of the budget. A peer that comes back anew has paid for its
-    /// past: one round must fit, and it stops to train when nothing is left.
+    /// Checks that `rounds` rounds fit the remaining budget. A rejoining peer has already been charged for
+    /// its earlier rounds, so only one more must fit.
     ///
     /// # Errors
     /// Names the largest number of rounds that fits.
@@ -98,26 +100,26 @@ impl PeerPrivacy {
         Err(format!("{error}{most}"))
     }
 
-    /// Why the budget has no room for another round.
+    /// Returns the reason if the budget cannot cover another round.
     pub(super) fn spent(&self) -> Option<String> {
         let payment = self.payment(1, NonZeroU64::MIN)?;
         self.ledgers.admit(&payment).err().map(|error| error.to_string())
     }
 
-    /// ε of all that left this peer, at the run's δ.
+    /// Returns the total ε that this peer has spent, at the run's δ.
     pub(super) fn epsilon(&self) -> f64 {
         let Some(ledger) = self.journal().map(Journal::ledger) else { return 0.0 };
         let watched = |gate: &Gate| gate.epsilon(ledger).epsilon;
         self.plan.gate.as_ref().map_or_else(|| report::epsilon(ledger, self.spec.delta(), 1).epsilon, watched)
     }
 
-    /// Makes the change of a round fit to leave, and pays for it, durably.
+    /// Clips and noises a round's update in place, and durably charges it.
     ///
     /// # Errors
-    /// If the budget has no room for it, or the ledger cannot be written: it must not leave.
+    /// Fails if the budget is insufficient or the ledger cannot be written. The update must then not be sent.
     pub(super) fn release(&mut self, round: u64, change: &mut [f32]) -> Result<(), String> {
         if !change.iter().all(|x| x.is_finite()) {
-            // A fact about the data, which nobody may learn.
+            // Use a zero update, because an error would reveal information about the data.
             change.fill(0.0);
         }
         let grid = self.plan.grid;
@@ -167,7 +169,7 @@ mod tests {
         assert_ne!(one, two, "fresh noise each time, and each is paid for");
         assert!(PeerPrivacy::open(&spec, folder.path(), true, 3).is_err(), "another process pays from it");
         drop(private);
-        // A crash in the middle of a line, whose release never happened.
+        // Simulate a crash while writing an entry, before its release was sent.
         let path = folder.path().join("ledger/d.jsonl");
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, format!("{text}{{\"entry\":\"rel")).unwrap();
@@ -198,7 +200,7 @@ mod tests {
             private.release(round, &mut change).unwrap();
             squares += change.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>();
         }
-        // 2,000 squares: five deviations of their root are 8 %.
+        // With 2,000 samples, 8 % is a five-sigma tolerance.
         let deviation = (squares / 2_000.0).sqrt();
         assert!((deviation / 2.0 - 1.0).abs() < 0.08, "{deviation}");
         drop(private);

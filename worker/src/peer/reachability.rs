@@ -1,12 +1,12 @@
-//! Peers that can be reached, and since when others cannot.
+//! Tracks which peers are reachable, and for how long the others have not been.
 //!
-//! That a peer is there is heard from others; whether it can be reached is seen by oneself: a link may be cut that
-//! those who tell of the peer do not need. A peer to which no call has got through for a while is not waited for,
-//! though it stays a member as long as anybody hears of it.
+//! Gossip shows that a peer is alive, but only direct calls show that it is reachable from here. If calls to
+//! a peer fail for a while, this peer stops waiting for it. It remains a member as long as gossip reports it
+//! alive.
 //!
-//! Whoever is cut off reaches nobody, and notices that of one peer before the other. So a peer is given up only on the
-//! word of a witness: another one that has answered since. Without one this peer waits, instead of doing the rest of
-//! the run alone.
+//! An isolated peer loses all the others, but notices one at a time. A peer is therefore only suspected if
+//! there is a witness: another peer that has answered since the silence began. Without a witness, this peer
+//! waits instead of finishing the run alone.
 
 use super::{failure_detector::FailureDetector, outbox::Outbox, serve::Shared};
 use gossip::machine::{Member, Membership};
@@ -18,14 +18,15 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A peer to whom nothing gets through for so long is not waited for, though others hear of it.
+/// Duration of failed calls after which a peer is no longer waited for, even if gossip reports it alive.
 const SILENT: Duration = Duration::from_secs(5);
-/// A peer that reaches nobody takes itself for cut off for so long; then the others are gone.
+/// Time that an isolated peer waits for the network before it assumes that the others are gone.
 const CUT_OFF_MAX: Duration = Duration::from_mins(10);
-/// Somebody whom this process has never reached is given so much longer: it may have just started itself.
+/// Extra time before evicting a peer that this process has never reached, because it may have just started.
 const GRACE: Duration = Duration::from_secs(15);
 
-/// A call that began so shortly after a silence may have got through before the network was cut.
+/// Margin after the start of a silence. A call that started within it may have succeeded before the network
+/// failed.
 const DOUBT: Duration = Duration::from_secs(1);
 
 /// Name and address of a peer.
@@ -35,32 +36,32 @@ pub(super) struct Contact {
     pub(super) address: SocketAddr,
 }
 
-/// Knowledge of one peer about how the others can be reached.
+/// One peer's view of which other peers are reachable.
 pub(super) struct Reachability {
     detector: FailureDetector,
-    /// Time for which a peer may be unreachable.
+    /// Time for which a peer may be unreachable before it is evicted.
     patience: Duration,
-    /// Peers that were heard of at least once, by id.
+    /// Peers that have been seen at least once, by id.
     contacts: BTreeMap<u64, Contact>,
     reachable: BTreeSet<u64>,
     /// Peers that have gone silent, and since when.
     missing: BTreeMap<u64, Instant>,
-    /// Peers that nobody waits for.
+    /// Peers that this peer no longer waits for.
     suspected: BTreeSet<u64>,
-    /// Moment since when this peer has reached none of the others.
+    /// Time since which this peer has reached no other peer.
     cut_off_since: Option<Instant>,
-    /// Whether it has waited for the network for as long as it does.
+    /// Whether the wait for the network has timed out.
     is_left_alone: bool,
 }
 
-/// Whether one of the others has answered a call that began well after `id` went silent.
+/// Returns whether another peer has answered a call that started well after `id` went silent.
 fn has_answered_since(since: Instant, id: u64, answers: &[(u64, Option<Instant>)]) -> bool {
     let is_later = |at: &Option<Instant>| at.is_some_and(|at| at > since + DOUBT);
     answers.iter().any(|(other, at)| *other != id && is_later(at))
 }
 
 impl Reachability {
-    /// Knows nobody until the first [`Self::refresh`].
+    /// Creates a tracker that knows no peers until the first [`Self::refresh`].
     pub(super) fn new(detector: FailureDetector, patience: Duration) -> Self {
         Self {
             detector,
@@ -74,7 +75,7 @@ impl Reachability {
         }
     }
 
-    /// Asks the failure detector who is there, and tells the outbox where.
+    /// Gets the live peers from the failure detector and passes their addresses to the outbox.
     pub(super) async fn refresh(&mut self, me: u64, shared: &Shared, outbox: &mut Outbox) {
         let mut live = self.detector.live().await;
         live.retain(|name, _| !shared.is_revoked(name));
@@ -89,8 +90,8 @@ impl Reachability {
         }
     }
 
-    /// Whether this peer reaches none of several others: then it is more likely the one that is cut off, and waits
-    /// for the network instead of finishing the run alone.
+    /// Returns whether this peer appears to be isolated, because it reaches none of several others. It then
+    /// waits for the network instead of finishing the run alone.
     pub(super) fn is_cut_off(&mut self, others: &[Member], finished: bool) -> bool {
         let reaches_one = others.iter().any(|member| self.reachable.contains(&member.id));
         self.is_left_alone = false;
@@ -101,46 +102,46 @@ impl Reachability {
             return false;
         }
         let since = *self.cut_off_since.get_or_insert_with(|| {
-            tracing::warn!(others = others.len(), "this peer reaches nobody: it waits for the network");
+            tracing::warn!(others = others.len(), "no other peer is reachable; waiting for the network");
             Instant::now()
         });
         self.is_left_alone = since.elapsed() > CUT_OFF_MAX;
         !self.is_left_alone
     }
 
-    /// Tells whether another peer has answered since `id` went silent, or this one has waited for the network in vain.
-    /// `answers`: the others, and the beginning of the last call that each has answered.
+    /// Returns whether another peer has answered since `id` went silent, or the wait for the network has
+    /// timed out. `answers` holds the start time of each other peer's last answered call.
     pub(super) fn has_witness(&self, id: u64, silence: Duration, answers: &[(u64, Option<Instant>)]) -> bool {
         let began = Instant::now().checked_sub(silence);
         let since = began.into_iter().chain(self.missing.get(&id).copied()).min();
         self.is_left_alone || since.is_some_and(|since| has_answered_since(since, id, answers))
     }
 
-    /// Takes every suspicion back and gives those who were suspected: how long others are missing says nothing about
-    /// them while this peer is cut off.
+    /// Clears all suspicions and returns the peers that were suspected. While this peer is isolated, silence
+    /// is no evidence against them.
     pub(super) fn acquit(&mut self, others: &[Member]) -> Vec<u64> {
         self.missing.clear();
         others.iter().map(|member| member.id).filter(|id| self.suspected.remove(id)).collect()
     }
 
-    /// Looks at another member to which no call has got through for that long. Gives whether it is suspected, if that
-    /// has changed; without a witness nobody comes under suspicion.
+    /// Updates the status of a member whose calls have failed for `silence`. Returns whether it is suspected,
+    /// if that changed. A new suspicion requires a witness.
     pub(super) fn review(&mut self, id: u64, silence: Duration, is_witnessed: bool) -> Option<bool> {
         if self.reachable.contains(&id) {
             self.missing.remove(&id);
-            let why = "others hear of it, but nothing gets through to it";
+            let why = "other peers report it alive, but calls to it fail";
             let is_silent = silence > SILENT && (is_witnessed || self.suspected.contains(&id));
             return self.suspect(id, is_silent, why);
         }
         let since = *self.missing.entry(id).or_insert_with(Instant::now);
-        // A peer that has just started knows nobody yet: were it not to wait, it would train alone.
+        // A newly started peer has no contacts yet. It must wait for them, or it would train alone.
         if is_witnessed && (self.contacts.contains_key(&id) || since.elapsed() > self.patience) {
             return self.suspect(id, true, "it cannot be reached");
         }
         None
     }
 
-    /// Waits for a peer no more, or again.
+    /// Sets or clears a suspicion. Returns the new status if it changed.
     fn suspect(&mut self, id: u64, suspected: bool, why: &str) -> Option<bool> {
         let changed = if suspected { self.suspected.insert(id) } else { self.suspected.remove(&id) };
         if !changed {
@@ -148,19 +149,19 @@ impl Reachability {
         }
         let peer = self.name_of(id);
         if suspected {
-            tracing::warn!(peer, why, "nobody waits for it");
+            tracing::warn!(peer, why, "no longer waiting for this peer");
         } else {
             tracing::info!(peer, "can be reached again");
         }
         Some(suspected)
     }
 
-    /// Whether there is a peer that nobody waits for.
+    /// Returns whether any peer is suspected.
     pub(super) fn suspects_somebody(&self) -> bool {
         !self.suspected.is_empty()
     }
 
-    /// Whether a member was missing for too long and is to be evicted; forgets that it was.
+    /// Returns whether a member has been missing long enough to be evicted, and stops tracking it if so.
     pub(super) fn gives_up(&mut self, id: u64) -> bool {
         let Some(since) = self.missing.get(&id) else { return false };
         let grace = if self.contacts.contains_key(&id) { Duration::ZERO } else { GRACE };
@@ -173,13 +174,14 @@ impl Reachability {
         true
     }
 
-    /// Forgets who was silent or suspected, for a new life of this peer.
+    /// Clears the missing and suspected peers, for a new incarnation of this peer.
     pub(super) fn start_over(&mut self) {
         self.missing.clear();
         self.suspected.clear();
     }
 
-    /// A peer that can be reached but was given up: it may have gone on with others. Each turn gives the next one.
+    /// Returns a peer that is reachable but was evicted, and may have continued in another partition. `turn`
+    /// rotates through such peers.
     pub(super) fn given_up(&self, membership: &Membership, turn: usize) -> Option<Member> {
         let there = |(member, gone): &(Member, bool)| *gone && self.reachable.contains(&member.id);
         let members: Vec<Member> = membership.all().filter(there).map(|(member, _)| member).collect();
@@ -194,18 +196,18 @@ impl Reachability {
         self.contacts.get(&id)
     }
 
-    /// Peers that can be reached, except the one with that id.
+    /// Returns the reachable peers other than `me`.
     pub(super) fn others(&self, me: u64) -> Vec<Contact> {
         let others = self.reachable.iter().filter(|id| **id != me);
         others.filter_map(|id| self.contacts.get(id).cloned()).collect()
     }
 
-    /// Ids of all peers that were heard of at least once.
+    /// Returns the ids of all peers that have been seen at least once.
     pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
         self.contacts.keys().copied()
     }
 
-    /// Name of a peer, or its id while nobody has told the name.
+    /// Returns a peer's name, or its id in hexadecimal if the name is unknown.
     pub(super) fn name_of(&self, id: u64) -> String {
         self.contacts.get(&id).map_or_else(|| format!("{id:016x}"), |contact| contact.name.clone())
     }

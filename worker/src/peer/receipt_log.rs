@@ -1,8 +1,8 @@
-//! Log of the vectors that reached a peer of a private run: whose, of which mixing step, and when. From these lines of
-//! all peers, and from their ledgers, follows afterwards what each of them can have learned about each other
-//! (`starling privacy pairwise --peers`). A line is written before the vector is used.
+//! Logs the sender and mixing step of each vector that a peer receives in a private run.
 //!
-//! Nothing in it depends on the data.
+//! `starling privacy pairwise --peers` uses these logs and the ledgers to compute what each peer could have
+//! learned about each other peer. An entry is written before its vector is used. No entry depends on the
+//! data.
 
 use crate::WorkerError;
 use gossip::machine::{Barrier, Body, Envelope, Machine, Verdict};
@@ -16,41 +16,41 @@ use std::{
 /// The file's name in a peer's state directory.
 pub const SEEN: &str = "seen.jsonl";
 
-/// A line.
+/// One entry of the receipt log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Receipt {
     /// The peer has started.
     Started {
-        /// Its name.
+        /// Name of the peer.
         peer: String,
-        /// The run.
+        /// Name of the run.
         run: String,
-        /// The directory whose ledgers pay for its changes.
+        /// Directory of the ledgers that the peer's updates are charged to.
         ledgers: PathBuf,
     },
     /// A vector has arrived.
     Vector {
-        /// Sender, as the id of its name; `None`: somebody who sponsored this peer.
+        /// Id of the sender, or `None` for a sponsor's model.
         from: Option<u64>,
-        /// The mixing step of the sender; `None`: whatever it had.
+        /// The sender's mixing step, or `None` if it is unknown.
         step: Option<u64>,
         /// The mixing step of this peer.
         at: u64,
     },
 }
 
-/// The file, open.
+/// An open receipt log.
 #[derive(Debug)]
 pub(super) struct ReceiptLog {
     file: File,
     path: PathBuf,
-    /// Whether an answer is of the step in which it arrives.
+    /// Whether an answer belongs to the mixing step in which it arrives.
     in_step: bool,
 }
 
 impl ReceiptLog {
-    /// Goes on with the file of a state directory.
+    /// Opens the log for appending and writes the `started` entry.
     pub(super) fn open(path: PathBuf, started: &Receipt, barrier: Barrier) -> Result<Self, WorkerError> {
         let opened = OpenOptions::new().create(true).append(true).open(&path);
         let file = opened.map_err(|error| unusable(&path, &error))?;
@@ -59,7 +59,7 @@ impl ReceiptLog {
         Ok(receipts)
     }
 
-    /// Writes a line.
+    /// Appends an entry.
     fn note(&mut self, seen: &Receipt) -> Result<(), WorkerError> {
         let mut line =
             serde_json::to_string(seen).map_err(|error| WorkerError::Internal(error.to_string()))?;
@@ -67,12 +67,12 @@ impl ReceiptLog {
         self.file.write_all(line.as_bytes()).map_err(|error| unusable(&self.path, &error))
     }
 
-    /// Writes that a sponsor's model was taken in that mixing step.
+    /// Records that a sponsor's model was adopted at mixing step `at`.
     pub(super) fn sponsored(&mut self, at: u64) -> Result<(), WorkerError> {
         self.note(&Receipt::Vector { from: None, step: None, at })
     }
 
-    /// Writes what a message brings, if it brings a vector.
+    /// Records a message if it carries a vector.
     pub(super) fn heard(
         &mut self,
         envelope: &Envelope<f32>,

@@ -1,9 +1,11 @@
-//! Revoked certificates: the list that the authority signed is read from a file and heard from others, kept, and
-//! passed on. Whoever is on it is evicted at once, as a peer that crashed; its connections end by themselves.
+//! Handles certificate revocation lists, which are signed by the authority.
 //!
-//! The list is numbered, and the newest one counts; anybody may bring it to any peer. Later incarnations of a
-//! revoked peer stay unreachable until a certificate of a later issue was seen. A revoked process that does
-//! not hear of it goes on alone, and each refusal tells it.
+//! A list comes from a file or from another peer, and is stored and forwarded. Any peer may supply a list,
+//! and the highest number wins. A revoked peer is evicted immediately, as if it had crashed, and its
+//! connections close.
+//!
+//! Later incarnations of a revoked peer stay unreachable until they present a newer certificate. A revoked
+//! peer that has not seen the list continues alone, and each rejected call tells it why.
 
 use super::serve::Shared;
 use crate::WorkerError;
@@ -19,25 +21,25 @@ use std::{
 };
 use tokio::{task::spawn_blocking, time::Instant};
 
-/// Time between two looks at the owner's file.
+/// Interval between checks of the configured file.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Sources of lists, and the file that keeps the newest.
+/// Tracks the newest revocation list and stores it on disk.
 pub(super) struct RevocationLists {
     shared: Arc<Shared>,
-    /// Content of this peer's own certificate.
+    /// Identity in this peer's own certificate.
     identity: Identity,
-    /// File of the peer's owner, and its text when it was read last.
+    /// The configured list file. `said` is its content when it was last read.
     file: Option<PathBuf>,
     said: String,
     looked: Instant,
     kept: PathBuf,
-    /// Number of the list that this peer has acted on.
+    /// Number of the last list that this peer applied.
     heeded: u64,
 }
 
 impl RevocationLists {
-    /// Reads what is there at the start.
+    /// Loads the stored list and the configured list at startup.
     pub(super) fn read(
         file: Option<PathBuf>,
         kept: PathBuf,
@@ -57,10 +59,10 @@ impl RevocationLists {
         Ok(Self { shared, identity, file, said, looked: Instant::now(), kept, heeded: 0 })
     }
 
-    /// Looks for a list that is newer than the last, and keeps it.
+    /// Returns the current list if it is newer than the last one applied, and stores it.
     ///
     /// # Errors
-    /// If it cannot be kept.
+    /// Fails if the list cannot be stored.
     pub(super) async fn newer(&mut self) -> Result<Option<Arc<Revocations>>, WorkerError> {
         self.reread().await;
         let list = self.shared.revoked.list();
@@ -72,7 +74,7 @@ impl RevocationLists {
         Ok(Some(list))
     }
 
-    /// Reads the owner's list again if it has changed.
+    /// Reloads the configured list if it has changed.
     async fn reread(&mut self) {
         let Some(file) = self.file.clone().filter(|_| self.looked.elapsed() > LOOK) else { return };
         self.looked = Instant::now();
@@ -82,7 +84,7 @@ impl RevocationLists {
             Ok(text) if text == self.said => return,
             Ok(text) => text,
             Err(error) => {
-                tracing::warn!(file = shown, %error, "the list of revocations cannot be read; the last one counts");
+                tracing::warn!(file = shown, %error, "the list of revocations cannot be read; keeping the previous list");
                 return;
             }
         };
@@ -101,16 +103,16 @@ impl RevocationLists {
         written.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))
     }
 
-    /// Checks that this peer itself was not revoked.
+    /// Checks that this peer's own certificate is not revoked.
     ///
     /// # Errors
-    /// If it was.
+    /// Fails if it is revoked.
     pub(super) fn check_own(&self) -> Result<(), WorkerError> {
         let own = self.shared.revoked.check(&self.identity);
         own.map_err(|error| WorkerError::Identity { file: self.kept.clone(), detail: error.to_string() })
     }
 
-    /// Evicts from a membership whom a list names, except `me`.
+    /// Evicts every member that the list revokes, except `me`.
     pub(super) fn evict(&self, list: &Revocations, me: Member, membership: &mut Membership) {
         for name in list.names(Role::Peer).filter(|name| self.shared.is_revoked(name)) {
             let id = peers::id_of(name);

@@ -1,5 +1,7 @@
-//! Knowledge of a peer about a round: its own line of `metrics.jsonl`, with what all peers reported (how far they
-//! are apart, how the mass is divided) and what the topology promised.
+//! Writes a peer's `metrics.jsonl`.
+//!
+//! Each round's record combines local measurements, the other peers' reports (consensus distance and push-sum
+//! weights) and the topology's prediction.
 
 use gossip::{
     Mass,
@@ -23,44 +25,44 @@ use std::{
 use tokio::time::Instant;
 use training::Measured;
 
-/// Rounds that are remembered.
+/// Number of past rounds whose reports are kept.
 const KEPT: u64 = 16;
-/// A line waits no longer for the reports of others.
+/// Maximum time that a record waits for the other peers' reports.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// One line.
+/// One round's record in `metrics.jsonl`.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Line {
     pub(super) round: u64,
     pub(super) seconds: f64,
     pub(super) epoch: u64,
-    /// Live peers, and how many of them reported.
+    /// Number of live peers. `reports` is how many of them reported.
     pub(super) members: usize,
     pub(super) reports: usize,
     pub(super) train_loss: Option<f64>,
     pub(super) eval_loss: Option<f64>,
     pub(super) eval_accuracy: Option<f64>,
-    /// Metrics that the model names itself.
+    /// The model's custom metrics.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) eval_metrics: BTreeMap<String, f64>,
-    /// Bytes of vectors and masses, in this round.
+    /// Bytes of vectors and push-sum weights sent in this round.
     pub(super) bytes_sent: u64,
     pub(super) bytes_received: u64,
-    /// `(1/n) Σ‖z_i − z̄‖²` over those who reported, from sketches; a private run has none.
+    /// `(1/n) Σ‖z_i − z̄‖²` over the reporting peers, estimated from sketches. Absent in private runs.
     pub(super) consensus_distance: Option<f64>,
-    /// Consensus distance that the topology makes of changes like those of the last rounds.
+    /// Consensus distance that the topology predicts for updates like those of recent rounds.
     pub(super) consensus_predicted: Option<f64>,
-    /// `‖Σ (y_i − g_i)‖ / Σ ‖y_i − g_i‖` over all peers, where gradients are tracked: nothing but rounding while
-    /// Σ y = Σ g.
+    /// `‖Σ (y_i − g_i)‖ / Σ ‖y_i − g_i‖` over all peers, with gradient tracking. While Σ y = Σ g holds, this
+    /// is only rounding error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) tracking_error: Option<f64>,
-    /// Σ w of those who reported, and the sum that they published.
+    /// Σ w over the reporting peers. `mass_published` is the sum that they published.
     pub(super) mass: f64,
     pub(super) mass_published: f64,
     pub(super) w: f64,
     pub(super) w_min: f64,
     pub(super) w_max: f64,
-    /// Privacy loss ε of all that left this peer, in a private run.
+    /// Total ε that this peer has spent, in a private run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) epsilon: Option<f64>,
     pub(super) model_digest: Digest,
@@ -71,12 +73,12 @@ pub(super) struct Line {
 pub(super) struct Lap {
     ended: Instant,
     seconds: f64,
-    /// Bytes of vectors and masses.
+    /// Bytes of vectors and push-sum weights.
     bytes_sent: u64,
     bytes_received: u64,
 }
 
-/// Measures of a round that this peer took itself.
+/// This peer's own measurements of a round.
 #[derive(Debug, Clone)]
 pub(super) struct Own {
     pub(super) lap: Lap,
@@ -98,7 +100,7 @@ struct Report {
     correction: Option<Vec<f32>>,
 }
 
-/// All rounds that are not written yet, and the reports of the last ones.
+/// Collects unwritten rounds and recent reports from other peers.
 #[derive(Debug)]
 pub(super) struct RoundLog {
     mixing: Mixing,
@@ -107,14 +109,14 @@ pub(super) struct RoundLog {
     own: BTreeMap<u64, Own>,
     reports: BTreeMap<u64, BTreeMap<u64, Report>>,
     written: Option<u64>,
-    /// Moment when the open round began.
+    /// Start time of the current round.
     opened: Instant,
-    /// Bytes that were sent in all rounds before the open one.
+    /// Bytes sent in all earlier rounds.
     sent: u64,
-    /// Bytes that were received in the open round.
+    /// Bytes received in the current round.
     received: u64,
     pub(super) last: Option<Box<Line>>,
-    /// Forecast for a set of members.
+    /// Consensus forecast, with the set of members that it applies to.
     forecast: Option<(BTreeSet<u64>, Forecast)>,
 }
 
@@ -140,7 +142,8 @@ impl RoundLog {
         self.received += bytes;
     }
 
-    /// Ends the open round and begins the next; `sent` are the bytes that this peer has sent in all rounds.
+    /// Ends the current round and starts the next. `sent` is the total bytes that this peer has sent in all
+    /// rounds.
     pub(super) fn lap(&mut self, sent: u64) -> Lap {
         let ended = Instant::now();
         let lap = Lap {
@@ -153,7 +156,7 @@ impl RoundLog {
         lap
     }
 
-    /// Notes what a peer reported; one that makes no sense is dropped.
+    /// Records a peer's report, ignoring it if it is malformed.
     pub(super) fn report(&mut self, report: &v1::PeerReport) {
         let Some(from) = report.from else { return };
         let vector = |bytes: &[u8]| -> Option<Vec<f32>> {
@@ -167,7 +170,7 @@ impl RoundLog {
         let correction = vector(&report.correction).filter(|sketch| !sketch.is_empty());
         let mass = Mass::from_units(report.mass.into());
         let account = Mass::from_units(report.account.into());
-        // Nobody can make this peer remember rounds that are far from its own.
+        // Ignore rounds far from this peer's own, so that other peers cannot exhaust its memory.
         let newest = self.own.keys().next_back().copied().or(self.written).unwrap_or(0);
         if report.round + KEPT < newest || report.round > newest + 4 * KEPT {
             return;
@@ -178,17 +181,17 @@ impl RoundLog {
             .insert(from.id, Report { mass, account, model, change, correction });
     }
 
-    /// Notes what this peer did.
+    /// Records this peer's own measurements of a round.
     pub(super) fn done(&mut self, round: u64, own: Own) {
         self.own.insert(round, own);
     }
 
-    /// Whether no round waits for the reports of others.
+    /// Returns whether all completed rounds have been written.
     pub(super) fn is_written(&self) -> bool {
         self.own.is_empty()
     }
 
-    /// Writes the rounds that everybody has reported, or that have waited long enough.
+    /// Writes the rounds that all members have reported or that have timed out.
     pub(super) fn settle(&mut self, now: Instant) {
         while let Some((&round, own)) = self.own.first_key_value() {
             let known = self.reports.get(&round);
@@ -243,10 +246,10 @@ impl RoundLog {
         }
     }
 
-    /// Predicts the consensus distance from the changes of the last rounds, if all members told of them.
+    /// Predicts the consensus distance from the updates of recent rounds, if all members reported them.
     fn predicted(&mut self, round: u64, members: &BTreeSet<u64>) -> Option<f64> {
         let all = self.reports.get(&round).filter(|reports| reports.keys().eq(members.iter()));
-        // Private runs tell none.
+        // Private runs report no updates.
         let all = all.filter(|reports| reports.values().all(|report| !report.change.is_empty()));
         let changes = all.map(|reports| reports.values().map(|report| report.change.clone()).collect());
         if self.forecast.as_ref().is_none_or(|(of, _)| of != members) {
@@ -268,7 +271,7 @@ impl RoundLog {
     }
 }
 
-/// See [`Line::tracking_error`]; only where everybody told.
+/// Computes [`Line::tracking_error`] if all members reported their corrections.
 fn tracking_error(live: &[&Report], members: usize) -> Option<f64> {
     let told: Vec<&[f32]> = live.iter().filter_map(|report| report.correction.as_deref()).collect();
     (told.len() == members).then(|| gap(&told))

@@ -1,6 +1,7 @@
-//! Check of what a rumour says of its sender. Rumours tell of third peers too, as gossip must; but who speaks is
-//! told by the certificate, so the sender has to be among those that it tells of, at the address at which it
-//! says that it is answered, and this first-hand address outranks what others say.
+//! Checks that a gossip message is consistent with its sender's certificate.
+//!
+//! A message also describes third parties, but it must list the authenticated sender at its reply address.
+//! That first-hand address takes precedence over what other peers report.
 
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable};
 use std::{
@@ -9,10 +10,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// Magic number, version and kind of a datagram; a digest follows where there is one.
+/// Length of a datagram's header: magic number, version and kind. The digest, if any, follows it.
 const HEAD: usize = 4;
 
-/// Addresses that peers last gave as their own, by name. As many as there are certificates.
+/// The address that each peer last reported for itself, by name. There is at most one entry per certificate.
 #[derive(Clone, Default)]
 pub(super) struct OwnAddresses(Arc<Mutex<BTreeMap<String, SocketAddr>>>);
 
@@ -21,10 +22,10 @@ impl OwnAddresses {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes what the holder of the certificate of peer `name` says of itself.
+    /// Validates a datagram from the authenticated peer `name` and records that peer's address.
     ///
     /// # Errors
-    /// If it speaks as somebody else, or the datagram is none.
+    /// Fails if the datagram is malformed or claims another sender or address.
     pub(super) fn check(&self, name: &str, address: SocketAddr, datagram: &[u8]) -> Result<(), Refused> {
         let damaged = |error: anyhow::Error| Refused::Damaged(error.to_string());
         let message = ChitchatMessage::deserialize(&mut { datagram }).map_err(damaged)?;
@@ -32,7 +33,7 @@ impl OwnAddresses {
             return Ok(());
         }
         let ids = digest(datagram.get(HEAD..).unwrap_or_default()).map_err(damaged)?;
-        // A later start of the same peer is the one that speaks.
+        // If the peer appears several times, the sender is its latest generation.
         let own = ids.iter().filter(|id| *id.node_id == *name).max_by_key(|id| id.generation_id);
         match own.map(|id| id.gossip_advertise_addr) {
             Some(told) if told == address => {
@@ -49,18 +50,18 @@ impl OwnAddresses {
     }
 }
 
-/// Why a rumour is not heard.
+/// Reason for rejecting a gossip message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
-    #[error("a damaged rumour: {0}")]
+    #[error("malformed gossip message: {0}")]
     Damaged(String),
-    #[error("the certificate is that of peer `{name}`, but the rumour speaks as another: it tells of {of}")]
+    #[error("the certificate is that of peer `{name}`, but the gossip message lists only others: {of}")]
     Impostor { name: String, of: String },
-    #[error("the rumour says that peer `{name}` is at {told}, but wants its answer at {address}")]
+    #[error("the gossip message lists peer `{name}` at {told}, but its reply address is {address}")]
     Elsewhere { name: String, told: SocketAddr, address: SocketAddr },
 }
 
-/// Reads the peers of whom a digest tells: a number of them, then for each its id, heartbeat and two versions.
+/// Parses the peer ids in a chitchat digest: a count, followed by each peer's id, heartbeat and two versions.
 fn digest(mut bytes: &[u8]) -> anyhow::Result<Vec<ChitchatId>> {
     let ids = 0..u16::deserialize(&mut bytes)?;
     ids.map(|_| {
@@ -80,7 +81,7 @@ mod tests {
 
     const HERE: &str = "127.0.0.1:7001";
 
-    /// A first message as chitchat writes it, that tells of peers by name, generation and address.
+    /// Encodes a chitchat SYN message that lists peers by name, generation and address.
     fn syn(of: &[(&str, u64, &str)]) -> Vec<u8> {
         let mut bytes = 45_139_u16.to_le_bytes().to_vec();
         bytes.extend([0, 0]);
@@ -108,7 +109,7 @@ mod tests {
         own_addresses.check("a", HERE.parse().unwrap(), &syn(&[("a", 2, HERE), ("b", 7, other)])).unwrap();
         let known = own_addresses.known().clone();
         assert_eq!(known, BTreeMap::from([("a".to_owned(), HERE.parse().unwrap())]), "`b` has not spoken");
-        // The last message of an exchange, and a refusal: neither says who is there.
+        // The final message of an exchange and a rejection have no peer list to check.
         assert_eq!(check(&[0x53, 0xb0, 0, 3]), Ok(()));
     }
 

@@ -1,5 +1,5 @@
-//! Server of a peer. Everything that comes in is checked here: whose certificate it is, that it is of this
-//! run, that a vector is the announced one; then it goes to the node.
+//! A peer's gRPC server. It checks the caller's certificate, the run and each vector's digest before passing
+//! a message to the node.
 
 pub(super) use super::shared::Shared;
 use super::{failure_detector::Inbox, form::Form, listen::caller, sender_check::Refused, shared::Partial};
@@ -28,17 +28,17 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Input of the node from outside.
+/// An external input to the node.
 pub(super) enum Input {
-    /// A machine's message, and the bytes of its vector.
+    /// A message for the mixing state machine, and the size of its vector in bytes.
     Message(Envelope<f32>, u64),
     /// Report of another peer at the end of a round.
     Report(v1::PeerReport),
-    /// A question.
+    /// A request from a peer or an operator.
     Ask(Ask),
 }
 
-/// Question to the node, with the way for its answer.
+/// A request to the node, with the channel for its reply.
 pub(super) enum Ask {
     Meet(oneshot::Sender<v1::MeetReply>),
     Status(oneshot::Sender<v1::PeerStatusReply>),
@@ -46,20 +46,20 @@ pub(super) enum Ask {
     Leave,
 }
 
-/// The service.
+/// The gRPC service that other peers and operators call.
 #[derive(Clone)]
 pub(super) struct Service {
     pub(super) shared: Arc<Shared>,
     pub(super) node: mpsc::Sender<Input>,
     pub(super) inbox: Inbox,
-    /// Status that observers were told last, and when.
+    /// Cached status for observers.
     pub(super) last_status: StatusCache,
 }
 
-/// A status that is told again for a while.
+/// The last status sent to an observer, and when it was computed.
 pub(super) type StatusCache = Arc<tokio::sync::Mutex<Option<(Instant, v1::PeerStatusReply)>>>;
 
-/// Observers are told the same for so long.
+/// Time for which the cached status is reused.
 const FRESH: Duration = Duration::from_millis(200);
 
 type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -69,7 +69,7 @@ fn stopping<E>(_: E) -> Status {
 }
 
 impl Service {
-    /// Identity of the caller, whose certificate was not revoked.
+    /// Returns the caller's identity, or fails if its certificate is revoked.
     fn caller<T>(&self, request: &Request<T>) -> Result<Arc<Identity>, Status> {
         let who = caller(request)?;
         if let Err(why) = self.shared.revoked.check(&who) {
@@ -82,11 +82,11 @@ impl Service {
         Ok(who)
     }
 
-    /// The peer that calls about this run.
+    /// Returns the caller's identity, after checking that it is a peer of this run.
     fn peer<T>(&self, request: &Request<T>, run: impl FnOnce(&T) -> &[u8]) -> Result<Arc<Identity>, Status> {
         let who = self.caller(request)?;
         if who.role != Role::Peer {
-            return Err(Status::permission_denied(format!("{who} is no peer")));
+            return Err(Status::permission_denied(format!("{who} is not a peer")));
         }
         self.same_run(&who, run(request.get_ref()))?;
         Ok(who)
@@ -109,7 +109,7 @@ impl Service {
         }
     }
 
-    /// Takes a list of revoked certificates; the number of the newest. The node sees it and passes it on.
+    /// Accepts a revocation list and returns the number of the newest known list. The node forwards it later.
     fn revocations(&self, text: &str) -> Result<u64, Status> {
         self.shared.heed(text).map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(self.shared.revoked.list().number())
@@ -121,7 +121,7 @@ impl Service {
         answer.await.map_err(stopping)
     }
 
-    /// Receives what follows a header; `Ok` when the node has it.
+    /// Receives the vector that follows `header` and passes it to the node.
     async fn take(
         &self,
         header: v1::HandHeader,
@@ -141,7 +141,8 @@ impl Service {
         let expected = self.form()?.length(peers::packed(&message));
         let known =
             || self.shared.settled.lock().unwrap_or_else(PoisonError::into_inner).get(&sender).copied();
-        // The machine answers a repetition by its number alone, and refuses another length.
+        // Skip the vector if it is a repeat, which the state machine answers by sequence number, or has the
+        // wrong length, which it rejects.
         let repeated = !answer && known().is_some_and(|settled| seq <= settled);
         let Some(length) = expected.filter(|length| !repeated && *length as u64 == header.length) else {
             return self.deliver(message, None).await;
@@ -174,7 +175,7 @@ impl Service {
         self.shared.form.get().ok_or_else(|| Status::unavailable("not ready yet"))
     }
 
-    /// The sender that a message names, who must be the caller.
+    /// Returns the sender that a message names, after checking that it is the caller.
     fn sender(&self, named: Option<v1::PeerMember>, who: &Identity, what: &str) -> Result<Member, Status> {
         let from = peers::read_member(named).map_err(|error| Status::invalid_argument(error.to_string()))?;
         if from.id == peers::id_of(&who.name) {
@@ -198,8 +199,8 @@ impl Service {
             None => Vec::new().into(),
             Some((words, digest)) => {
                 let made = self.form()?.payload(words, peers::packed(&message)).unwrap_or_else(|error| {
-                    tracing::warn!(%error, "a vector that the run's compressor did not make");
-                    // The machine refuses another length, for good.
+                    tracing::warn!(%error, "received a vector that the run's compressor cannot decode");
+                    // Pass on an empty vector, which the state machine rejects permanently.
                     Vec::new().into()
                 });
                 if made.words().is_none() && !made.is_empty() {
@@ -217,7 +218,7 @@ impl Service {
 async fn receive(requests: &mut Streaming<v1::HandRequest>, assembler: &mut Assembler) -> Result<(), Status> {
     while !assembler.is_complete() {
         let next = timeout(STALL, requests.message()).await;
-        match next.map_err(|_| Status::deadline_exceeded("no byte for a while"))?? {
+        match next.map_err(|_| Status::deadline_exceeded("timed out waiting for the next chunk"))?? {
             Some(v1::HandRequest { body: Some(Hand::Chunk(chunk)) }) => {
                 assembler.push(&chunk).map_err(|error| Status::data_loss(error.to_string()))?;
             }
@@ -242,7 +243,7 @@ impl Peers for Service {
     async fn rumour(&self, request: Request<v1::RumourRequest>) -> Result<Response<v1::RumourReply>, Status> {
         let who = self.peer(&request, |request| &request.run)?;
         let v1::RumourRequest { address, datagram, .. } = request.into_inner();
-        let address = address.parse().map_err(|_| Status::invalid_argument("the address is none"))?;
+        let address = address.parse().map_err(|_| Status::invalid_argument("the address is not valid"))?;
         self.inbox.receive(&who.name, address, datagram).map_err(|refused| {
             self.shared.refusals.tell(&who.to_string(), &refused.to_string());
             match refused {
@@ -265,7 +266,7 @@ impl Peers for Service {
                 self.node.send(Input::Report(report)).await.map_err(stopping)?;
             }
             Some(v1::tell_request::Body::Revocations(list)) => drop(self.revocations(&list)?),
-            None => return Err(Status::invalid_argument("it says nothing")),
+            None => return Err(Status::invalid_argument("the message is empty")),
         }
         Ok(Response::new(v1::TellReply {}))
     }
@@ -315,7 +316,7 @@ impl Peers for Service {
         if caller(&request)?.role != Role::Observer {
             return self.ask(Ask::Status).await.map(Response::new);
         }
-        // However many look on, this peer is asked as if it were one.
+        // Serve observers from the cache, so that their number does not affect the node's load.
         let mut seen = self.last_status.lock().await;
         if let Some((_, status)) = seen.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
             return Ok(Response::new(status.clone()));

@@ -1,5 +1,5 @@
-//! Data that the server of a peer shares with its node: the form of vectors, the parts that have arrived, the
-//! certificates that count.
+//! State shared by a peer's server and its node: the wire format, partially received vectors and certificate
+//! revocations.
 
 use super::{digests::Digests, form::Form, log_limiter::LogLimiter};
 use gossip::machine::Member;
@@ -11,30 +11,31 @@ use std::{
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
-/// Vectors that arrive, by sender and whether they are answers: incarnation, number, and the part that is there.
+/// Partially received vectors, keyed by sender id and whether the vector is an answer. Each value holds the
+/// sender's incarnation, the sequence number and the received bytes.
 pub(super) type Partial = BTreeMap<(u64, bool), (Member, u64, Assembler)>;
 
-/// Data of both the server and the node.
+/// State that both the server and the node access.
 pub(super) struct Shared {
     pub(super) run: [u8; 32],
-    /// Form of vectors, once known.
+    /// Wire format of the vectors, set once the model is open.
     pub(super) form: OnceLock<Form>,
-    /// The last transfer that was settled here, by its sender.
+    /// Sequence number of the last settled transfer from each sender.
     pub(super) settled: Mutex<BTreeMap<Member, u64>>,
-    /// Vectors of which a part has arrived, by sender and whether they are answers.
+    /// Partially received vectors, kept so that transfers can resume.
     pub(super) partial: Mutex<Partial>,
     pub(super) refusals: LogLimiter,
     pub(super) digests: Digests,
-    /// Memory of vectors, for those that arrive.
+    /// Spare allocations for incoming vectors.
     memory: Mutex<Vec<Vec<f32>>>,
     pub(super) revoked: Revoked,
     /// Certificate of the authority that signs lists of revoked certificates.
     authority: CertificateDer<'static>,
-    /// Times at which the newest certificates that peers showed were issued, by name.
+    /// Issue time of the newest certificate that each peer has presented, by name.
     pub(super) issued: Mutex<BTreeMap<String, u64>>,
 }
 
-/// Vectors for whose arrival memory is kept.
+/// Number of spare allocations to keep for incoming vectors.
 const KEPT: usize = 2;
 
 impl Shared {
@@ -60,12 +61,12 @@ impl Shared {
         settled.extend(transfers);
     }
 
-    /// Whether there is too little memory for what arrives.
+    /// Returns whether more spare allocations are needed.
     pub(super) fn wants_memory(&self) -> bool {
         self.memory().len() < KEPT
     }
 
-    /// Keeps memory for what arrives.
+    /// Adds a spare allocation for an incoming vector.
     pub(super) fn keep_memory(&self, memory: Vec<f32>) {
         self.memory().push(memory);
     }
@@ -74,7 +75,7 @@ impl Shared {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes an assembler for a vector, in memory that was used before if there is some.
+    /// Creates an assembler for a vector, reusing a spare allocation if possible.
     pub(super) fn assembler(&self, length: usize, digest: Digest) -> Assembler {
         let mut memory = self.memory().pop().unwrap_or_default();
         if memory.len() != length {
@@ -83,7 +84,7 @@ impl Shared {
         Assembler::filling(memory, digest)
     }
 
-    /// Takes a list of revoked certificates; false if it is not newer.
+    /// Verifies and applies a revocation list. Returns false if it is not newer than the current one.
     pub(super) fn heed(&self, text: &str) -> Result<bool, IdentityError> {
         Ok(self.revoked.take(Revocations::read(text, &self.authority)?))
     }
@@ -96,7 +97,7 @@ impl Shared {
         }
     }
 
-    /// Whether the certificate of the peer of that name was revoked, and none of a later issue was seen.
+    /// Returns whether the named peer's certificate is revoked and no newer one has been seen.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
         let Some(until) = self.revoked.list().until(Role::Peer, name) else { return false };
         let issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);

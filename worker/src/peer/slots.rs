@@ -1,6 +1,8 @@
-//! Long vectors of a peer's record as files beside it. A vector that is stored already is not written again, and a
-//! file is written over only when the record that is in force does not name it. Files are used again: fresh pages of
-//! the page cache cost a multiple of the copy into those that are there.
+//! Stores the long vectors of a peer's state in separate files.
+//!
+//! An unchanged vector is not rewritten, and a file is only overwritten if the current state record does not
+//! refer to it. Files are reused, because allocating page-cache pages costs several times as much as copying
+//! into existing ones.
 
 use super::digests::Digests;
 use gossip::machine::Vector;
@@ -13,15 +15,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Vectors of fewer scalars stay in the record.
+/// Vectors shorter than this are stored inside the state record.
 const LONG: usize = 1 << 14;
 
-/// Place of a vector of a record.
+/// Storage location of one vector of a state record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum VectorLocation {
-    /// The record itself, with the values.
+    /// Stored inline in the record.
     Here(Vec<f32>),
-    /// A file beside the record.
+    /// Stored in a separate file.
     There(Slot),
 }
 
@@ -33,13 +35,13 @@ pub(super) struct Slot {
     digest: Digest,
 }
 
-/// The files of one peer.
+/// The vector files of one peer.
 #[derive(Debug)]
 pub(super) struct Slots {
     dir: PathBuf,
-    /// Files that the record in force names.
+    /// Files that the current state record refers to.
     named: Vec<Slot>,
-    /// Numbers of files that there are.
+    /// Numbers of the existing files.
     there: BTreeSet<u32>,
 }
 
@@ -48,7 +50,7 @@ fn file(dir: &Path, number: u32) -> PathBuf {
 }
 
 impl Slots {
-    /// The files in `dir`, of which none is named yet.
+    /// Lists the vector files in `dir`. None of them is marked as referenced yet.
     pub(super) fn new(dir: &Path) -> io::Result<Self> {
         let mut there = BTreeSet::new();
         for entry in fs::read_dir(dir)? {
@@ -58,7 +60,8 @@ impl Slots {
         Ok(Self { dir: dir.to_owned(), named: Vec::new(), there })
     }
 
-    /// Writes what is not there yet, durably, and says where everything is. The record in force stays whole.
+    /// Durably writes the vectors that are not stored yet and returns the locations of all. Files of the
+    /// current record are left intact.
     pub(super) fn keep(
         &mut self,
         vectors: &[Vector<f32>],
@@ -90,7 +93,7 @@ impl Slots {
         Ok(places)
     }
 
-    /// The record that names these is in force.
+    /// Marks these locations as those of the current record, and deletes surplus files.
     pub(super) fn named(&mut self, places: &[VectorLocation]) {
         self.named.clear();
         let slots = places.iter().filter_map(|place| match place {
@@ -98,7 +101,7 @@ impl Slots {
             VectorLocation::Here(_) => None,
         });
         self.named.extend(slots);
-        // The next record may need as many again before it is in force; more are not kept.
+        // Keep enough files for the next record to be written alongside this one.
         let most =
             self.named.iter().map(|slot| slot.number + 1).max().unwrap_or(0).max(2 * self.named.len() as u32);
         for number in self.there.split_off(&most) {
@@ -116,7 +119,7 @@ impl Slots {
         Ok(())
     }
 
-    /// Reads a vector of a record back.
+    /// Reads a vector from its location.
     pub(super) fn read(&self, place: VectorLocation) -> Result<Vector<f32>, String> {
         let slot = match place {
             VectorLocation::Here(values) => return Ok(values.into()),
@@ -126,7 +129,7 @@ impl Slots {
         let wrong = |why: String| format!("{}: {why}", path.display());
         let mut file = File::open(&path).map_err(|error| wrong(error.to_string()))?;
         let bytes = file.metadata().map_err(|error| wrong(error.to_string()))?.len();
-        // The record never decides an allocation.
+        // Check the file size first, so that a corrupt record cannot cause a huge allocation.
         if bytes != slot.scalars * 4 {
             return Err(wrong(format!("{bytes} bytes, expected {}", slot.scalars * 4)));
         }

@@ -1,11 +1,11 @@
-//! Answers to people who ask how a peer stands, and the description that goes with its model.
+//! Builds a peer's status reply and the header of its exported model.
 
 use super::{context::PeerContext, reachability::Reachability, round_log::Line};
 use gossip::machine::{Machine, Phase};
 use proto::{peers, v1};
 use std::sync::Arc;
 
-/// Description of the run and its model, for those who ask.
+/// Static information about the run and its model, used in status and export replies.
 pub(super) struct Description {
     pub(super) context: Arc<PeerContext>,
     pub(super) tensors: Vec<v1::Tensor>,
@@ -14,7 +14,7 @@ pub(super) struct Description {
 }
 
 impl Description {
-    /// Tells how the peer stands; `last` is the last line of its metrics.
+    /// Builds the status reply. `last` is the latest metrics record.
     pub(super) fn status(
         &self,
         machine: &Machine<f32>,
@@ -58,7 +58,8 @@ impl Description {
         }
     }
 
-    /// A line as others may have it: what nobody paid for stays in the peer's own file.
+    /// Serialises a metrics record for other parties. In a private run, values that the privacy budget does
+    /// not cover are removed.
     fn redacted(&self, line: &Line) -> String {
         let mut line = line.clone();
         if self.context.spec.privacy.is_some() {
@@ -68,7 +69,7 @@ impl Description {
         serde_json::to_string(&line).unwrap_or_default()
     }
 
-    /// Header of a model that is exported after so many training rounds.
+    /// Builds the export header for a model after `rounds` training rounds.
     pub(super) fn header(&self, rounds: u64, model: &Arc<Vec<f32>>) -> v1::ExportHeader {
         let Self { context, tensors, .. } = self;
         let mut notes = context.spec.notes();

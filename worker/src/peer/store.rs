@@ -1,10 +1,11 @@
-//! State that a peer must not forget, in one record: the mixing machine's state (model, mass, ledger, membership)
-//! with what the driver adds to it. Long vectors are written and synced first, beside the record, which is then
-//! written beside its place, synced, renamed. It is either the old one or the new one, so a message is applied
-//! and remembered as applied at once.
+//! Persists a peer's state as one record: the mixing state machine (model, push-sum weight, transfer ledger
+//! and membership) and the driver's own data.
 //!
-//! A peer that is started again goes on with the same incarnation if it was not evicted meanwhile, else it
-//! comes back as the next one.
+//! Long vectors are first written and synced to separate files. The record is then replaced atomically, so
+//! applying a message and recording it as applied are a single step.
+//!
+//! A restarted peer resumes with the same incarnation. If it was evicted meanwhile, it rejoins with the next
+//! one.
 
 use super::{
     digests::Digests,
@@ -22,17 +23,17 @@ use std::{
 const MAGIC: &[u8; 16] = b"starling-peer3\r\n";
 const DIGEST_BYTES: usize = 32;
 
-/// Record of a peer's state.
+/// A peer's persistent state.
 #[derive(Debug)]
 pub(super) struct Record {
     /// Digest of the run file's content.
     pub(super) run: [u8; 32],
     pub(super) machine: State<f32>,
-    /// End of the last local run, for relaxed starts.
+    /// Final weights of the last local run, for relaxed initialisation.
     pub(super) last_end: Option<Vector<f32>>,
 }
 
-/// The record as it is in its file: its vectors were taken out and are where `places` says, in their order.
+/// The on-disk form of the record. Its vectors are removed, and `places` gives their locations in order.
 #[derive(Debug, Serialize, Deserialize)]
 struct Hollow {
     run: [u8; 32],
@@ -41,7 +42,7 @@ struct Hollow {
     places: Vec<VectorLocation>,
 }
 
-/// The vectors of a record, in a fixed order.
+/// Iterates over a record's vectors in a fixed order.
 fn vectors<'a>(
     machine: &'a mut State<f32>,
     last_end: &'a mut Option<Vector<f32>>,
@@ -49,7 +50,7 @@ fn vectors<'a>(
     machine.vectors().into_iter().chain(last_end)
 }
 
-/// The state directory of one peer, locked while this lives.
+/// A peer's state directory, locked for the lifetime of this value.
 #[derive(Debug)]
 pub(super) struct Store {
     dir: PathBuf,
@@ -58,7 +59,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Opens the directory, or makes it.
+    /// Opens the directory, creating it if necessary.
     pub(super) fn open(dir: &Path) -> Result<Self, String> {
         fs::create_dir_all(dir).map_err(|error| error.to_string())?;
         let lock = File::create(dir.join("lock")).map_err(|error| error.to_string())?;
@@ -68,12 +69,12 @@ impl Store {
         Ok(Self { dir: dir.to_owned(), slots, _lock: lock })
     }
 
-    /// A path in it.
+    /// Returns the path of a file in the state directory.
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// The stored state; `None` before the first.
+    /// Loads the stored state, or returns `None` if there is none yet.
     pub(super) fn load(&self, run: [u8; 32]) -> Result<Option<Record>, String> {
         let file = self.path("state");
         let bytes = match fs::read(&file) {
@@ -82,7 +83,7 @@ impl Store {
             Err(error) => return Err(format!("{}: {error}", file.display())),
         };
         let wrong = |why: String| {
-            format!("{}: {why}; remove it to join the run anew, as another incarnation", file.display())
+            format!("{}: {why}; remove it to rejoin the run as a new incarnation", file.display())
         };
         let Hollow { run: of, mut machine, mut last_end, places } = read(&bytes).map_err(wrong)?;
         if of != run {
@@ -93,7 +94,7 @@ impl Store {
         slots.named(&places);
         let empty: Vec<_> = vectors(&mut machine, &mut last_end).collect();
         if empty.len() != places.len() {
-            return Err(wrong("it has another number of vectors".into()));
+            return Err(wrong("it has the wrong number of vectors".into()));
         }
         for (vector, place) in empty.into_iter().zip(places) {
             *vector = slots.read(place).map_err(wrong)?;
@@ -101,7 +102,7 @@ impl Store {
         Ok(Some(Record { run, machine, last_end }))
     }
 
-    /// Stores a record in place of the last one, durably: it is either the old one or the new one.
+    /// Replaces the stored record atomically and durably.
     pub(super) fn save(&self, record: Record, digests: &Digests) -> Result<(), String> {
         let told = |error: io::Error| error.to_string();
         let Record { run, mut machine, mut last_end } = record;
@@ -121,7 +122,7 @@ impl Store {
 }
 
 fn read(bytes: &[u8]) -> Result<Hollow, String> {
-    let body = bytes.strip_prefix(MAGIC).ok_or("it does not begin as a peer's state does")?;
+    let body = bytes.strip_prefix(MAGIC).ok_or("it is not a peer state file")?;
     let split = body.len().checked_sub(DIGEST_BYTES).ok_or("it is cut off")?;
     let (body, digest) = body.split_at(split);
     if blake3::hash(body).as_bytes() != digest {
@@ -178,7 +179,7 @@ mod tests {
         assert!(Store::open(folder.path()).unwrap_err().contains("another peer"));
         assert!(store.load([7; 32]).unwrap().is_none());
         let mut machine = machine(vec![1.0, -2.0]);
-        // With shares under way.
+        // Train once, so that the state includes transfers in flight.
         machine.handle(Event::Trained { round: 0, done: vec![0.5, f32::MIN_POSITIVE].into() }, 5);
         store.save(record(&machine), &Digests::default()).unwrap();
         assert_eq!(seen(&store.load([7; 32]).unwrap().unwrap()), seen(&record(&machine)));
@@ -206,12 +207,13 @@ mod tests {
         };
         store.save(record(&machine), &digests).unwrap();
         assert_eq!(files(), 1, "the model");
-        // Equal vectors are one: shares of a third for two neighbours, and what is left.
+        // Equal vectors share one file: the thirds for the two neighbours and the remaining third.
         for round in 0..4_u64 {
             let before = seen(&store.load([7; 32]).unwrap().unwrap());
             let now = machine.clone();
             machine.handle(Event::Trained { round: 0, done: vec![round as f32; length].into() }, 5);
-            // Dying after the vectors and before the record: the old one is whole.
+            // Simulate a crash after writing the vectors but before the record. The old record must stay
+            // intact.
             let mut state = machine.state().clone();
             let vectors: Vec<_> = state.vectors().into_iter().map(std::mem::take).collect();
             store.slots().keep(&vectors, &digests).unwrap();
@@ -221,7 +223,7 @@ mod tests {
             assert!(files() <= 6, "{} files", files());
             machine = now;
         }
-        // A process that starts again.
+        // Simulate a restart.
         drop(store);
         let store = Store::open(folder.path()).unwrap();
         let loaded = store.load([7; 32]).unwrap().unwrap();

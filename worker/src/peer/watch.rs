@@ -1,5 +1,5 @@
-//! Membership as a peer keeps it up: members that cannot be reached are suspected, then evicted; what is known of the
-//! membership is spread; and an evicted peer comes back.
+//! Maintains a peer's view of the membership: suspects and then evicts unreachable members, gossips the view,
+//! and rejoins after an eviction.
 
 use super::{
     node::Node,
@@ -11,7 +11,8 @@ use proto::v1::tell_request::Body as Told;
 use tokio::time::Instant;
 
 impl Node {
-    /// Looks at who is there: suspects those who are not, evicts those who are not for too long.
+    /// Checks the liveness of the other members. Suspects unreachable ones and evicts those missing for too
+    /// long.
     pub(super) async fn look(&mut self) -> Result<(), WorkerError> {
         self.heed_revocations().await?;
         let me = self.machine.me();
@@ -30,7 +31,7 @@ impl Node {
         for member in &others {
             let id = member.id;
             let silence = self.outbox.silent(member.id);
-            // Of two, each can only take the other for gone.
+            // With only two peers, there can be no witness.
             let is_witnessed = others.len() < 2 || self.reachability.has_witness(id, silence, &answers);
             if let Some(suspected) = self.reachability.review(id, silence, is_witnessed) {
                 self.drive(Event::Suspected { id, suspected }).await?;
@@ -48,13 +49,13 @@ impl Node {
         Ok(())
     }
 
-    /// Live members except this one.
+    /// Returns the live members other than this peer.
     fn others(&self) -> Vec<Member> {
         let me = self.machine.me();
         self.machine.membership().live().into_iter().filter(|member| member.id != me.id).collect()
     }
 
-    /// Tells one other member what is known, and one who was given up.
+    /// Sends the membership view to one live member and one evicted peer, chosen in rotation.
     fn spread(&self, turn: usize, others: &[Member]) {
         if let Some(to) = self.reachability.given_up(self.machine.membership(), turn) {
             self.tell_view(to);
@@ -68,20 +69,20 @@ impl Node {
         }
     }
 
-    /// Tells a peer, who may be of another view, what this one knows of the membership.
+    /// Sends this peer's membership view to `to`.
     fn tell_view(&self, to: Member) {
         let body = Body::Membership(self.machine.membership().clone());
         self.outbox.send(Envelope { from: self.machine.me(), to, body });
     }
 
-    /// Tells all live members what is known of the membership.
+    /// Sends the membership view to all live members.
     pub(super) fn tell_everybody(&self) {
         for to in self.others() {
             self.tell_view(to);
         }
     }
 
-    /// Tells everybody that this member is gone: everything was handed over.
+    /// Announces to all members that this peer has handed over its state and left.
     pub(super) fn farewell(&self) {
         tracing::info!("left the run: everything was handed over");
         let me = self.machine.me();
@@ -92,10 +93,10 @@ impl Node {
         }
     }
 
-    /// Acts on a list of revoked certificates that is newer than the last: passes it on, and evicts whom it names.
+    /// Forwards a new revocation list, if there is one, and evicts the peers that it names.
     ///
     /// # Errors
-    /// If this peer itself is on it.
+    /// Fails if this peer's own certificate is revoked.
     async fn heed_revocations(&mut self) -> Result<(), WorkerError> {
         let Some(list) = self.revocations.newer().await? else { return Ok(()) };
         let me = self.machine.me();
@@ -112,7 +113,7 @@ impl Node {
         }
     }
 
-    /// Hears from a peer who takes part, as far as that one knows.
+    /// Handles a membership view received from another peer.
     pub(super) async fn hear_membership(
         &mut self,
         from: Member,
@@ -130,15 +131,15 @@ impl Node {
             }
             View::Yield => {
                 let peer = self.reachability.name_of(from.id);
-                tracing::warn!(peer, "a larger side has gone on without this one");
+                tracing::warn!(peer, "a larger partition has continued without this peer");
                 self.recovery.yield_to(theirs);
             }
         }
         Ok(())
     }
 
-    /// Gives this incarnation up if the sender of a message has gone on without it for `missed` mixing steps. The others
-    /// are told at once, so that they do not wait while a sponsor's model travels.
+    /// Evicts this incarnation if `from` is too far ahead, having run `missed` mixing steps without it. The
+    /// others are notified immediately, so that they do not wait while a sponsor's model downloads.
     pub(super) async fn follow(&mut self, from: Member, missed: u64) -> Result<(), WorkerError> {
         let is_over = self.machine.phase() == Phase::Over || self.leaving;
         let round = self.machine.round();
@@ -147,7 +148,7 @@ impl Node {
             return Ok(());
         }
         let peer = self.reachability.name_of(from.id);
-        tracing::warn!(peer, missed, "others have gone on without this peer: it joins them anew");
+        tracing::warn!(peer, missed, "the other peers are too far ahead; rejoining the run");
         let mut membership = self.machine.membership().clone();
         membership.evict(self.machine.me());
         self.drive(Event::Membership(membership)).await?;
@@ -155,7 +156,7 @@ impl Node {
         Ok(())
     }
 
-    /// Comes back as the next incarnation, since everybody has given this one up.
+    /// Rejoins the run as the next incarnation after an eviction.
     pub(super) async fn come_back(&mut self) -> Result<(), WorkerError> {
         let next = self.recovery.next_life(&self.context, &self.machine, &self.reachability).await;
         let Some(NextLife { me, membership, round, model, is_sponsored }) = next else { return Ok(()) };

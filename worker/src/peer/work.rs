@@ -1,5 +1,5 @@
-//! Work of a peer's own trainer, on a thread that may block: to look at the model that mixing gave (sketch,
-//! digest, evaluation), then to train on from it.
+//! A peer's training job, which runs on a blocking thread. It first measures the mixed model (sketch, digest
+//! and evaluation) and then trains from it.
 
 use super::{
     context::PeerContext,
@@ -19,21 +19,21 @@ use std::{
 use tokio_util::sync::CancellationToken;
 use training::{EvaluateJob, LocalResult, Measured, Train, TrainError, packing_seed};
 
-/// A model after a round.
+/// Measurements of the model after a round.
 pub(super) struct ModelSummary {
     pub(super) sketch: Vec<f32>,
-    /// Sketch of the correction of steps, where gradients are tracked.
+    /// Sketch of the gradient correction, with gradient tracking.
     pub(super) correction: Option<Vec<f32>>,
     pub(super) digest: Digest,
-    /// `None` when this round is not evaluated, or there is nothing to evaluate on.
+    /// Evaluation results. `None` if this round is not evaluated or there is no held-out data.
     pub(super) scores: Option<Measured>,
 }
 
-/// A local run, with what its change became.
+/// The result of a local run, ready for mixing.
 pub(super) struct PeerUpdate {
-    /// Answer to the mixing machine.
+    /// Result to pass to the mixing state machine.
     pub(super) done: Done<f32>,
-    /// Last parameters, if the local rule wants them.
+    /// Final weights, if the algorithm needs them for relaxed initialisation.
     pub(super) end: Option<Vec<f32>>,
     pub(super) summary: LocalSummary,
 }
@@ -45,35 +45,35 @@ pub(super) struct LocalSummary {
     pub(super) loss: f64,
 }
 
-/// A local run as it ended.
+/// The result of a local run before weighting and compression.
 struct RawChange {
-    /// End minus model.
+    /// Final weights minus the mixed model.
     change: Vec<f32>,
     steps: u64,
     end: Option<Vec<f32>>,
     loss: f64,
 }
 
-/// Result of a job; `life` tells work for an earlier incarnation from this one's.
+/// A result from a job. `life` identifies the incarnation that started the job.
 pub(super) enum Outcome {
-    /// The round before `step` was measured.
+    /// Measurements of the round before `step`.
     Measured { life: u64, step: u64, measured: ModelSummary },
-    /// `step` was trained, or there was nothing to train; the trainer comes back.
+    /// Training for `step` has finished or was not needed. The trainer is returned.
     Done { life: u64, step: u64, trained: Result<Option<PeerUpdate>, TrainError>, trainer: Box<dyn Train> },
 }
 
-/// Order to a trainer: a model to look at, then to train on from.
+/// A job that measures a model and then trains from it.
 pub(super) struct Job {
     pub(super) context: Arc<PeerContext>,
     pub(super) life: u64,
-    /// The machine's round.
+    /// The state machine's mixing step.
     pub(super) step: u64,
     pub(super) request: TrainRequest<f32>,
-    /// The same for an algorithm that somebody has written for the run.
+    /// The corresponding request for a custom algorithm.
     pub(super) own: Option<OwnRequest<f32>>,
-    /// Whether a round ended with this model, and whether it is evaluated.
+    /// `Some` if a round ended with this model. The flag says whether to evaluate it.
     pub(super) measure: Option<bool>,
-    /// The training round; `None` when the run is over.
+    /// The training round, or `None` if the run has ended.
     pub(super) train: Option<u64>,
     pub(super) last_end: Option<Arc<Vec<f32>>>,
     pub(super) cancel: CancellationToken,
@@ -81,7 +81,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Does it, telling what was measured before it trains.
+    /// Runs the job. The measurements are passed to `tell` before training starts.
     pub(super) fn run(mut self, mut trainer: Box<dyn Train>, tell: impl Fn(Outcome)) -> Outcome {
         let model = std::mem::take(&mut self.request.model);
         if let Some(evaluate) = self.measure {
@@ -143,24 +143,27 @@ impl Job {
         Ok(RawChange { change, steps, end, loss })
     }
 
-    /// Tells whether the privacy budget has no room for another round.
+    /// Returns whether the privacy budget cannot cover another round.
     fn is_budget_spent(&self) -> bool {
         let Some(reason) = self.private.as_ref().and_then(|private| lock(private).spent()) else {
             return false;
         };
-        tracing::warn!(reason, "the privacy budget is used up: this peer goes on mixing and trains no more");
+        tracing::warn!(
+            reason,
+            "the privacy budget is used up: this peer stops training but continues to mix"
+        );
         true
     }
 
-    /// Makes the change of a round fit to leave, if the run is private.
+    /// In a private run, clips, noises and charges a round's update.
     fn release(&self, round: u64, change: &mut [f32]) -> Result<(), TrainError> {
         let Some(private) = &self.private else { return Ok(()) };
         let released = lock(private).release(round, change);
         released.map_err(|why| TrainError::Training(format!("privacy: {why}")))
     }
 
-    /// A round with formulas that somebody has written for the run. In a private run they read a change that has its
-    /// noise already, so that whatever they make of it is covered by the promise.
+    /// Trains one round of a custom algorithm. In a private run its formulas only see the noised update, so
+    /// their output is covered by the privacy guarantee.
     fn train_own(
         &self,
         trainer: &mut dyn Train,
@@ -192,7 +195,8 @@ impl Job {
         Ok(PeerUpdate { done, end: None, summary: LocalSummary { sketch, loss } })
     }
 
-    /// Makes the answer to the machine from a local run; what travels is made of it alone.
+    /// Builds the state machine's result from a local run. Everything that is sent to other peers derives
+    /// from this result.
     fn finish(self, round: u64, model: &[f32], raw: RawChange) -> Result<PeerUpdate, TrainError> {
         let RawChange { mut change, steps, end, loss } = raw;
         self.request.weigh(&mut change);

@@ -1,11 +1,11 @@
-//! The budget of a provider: how many inputs this worker has ever asked for.
+//! A provider's query budget: the total number of inputs that this worker has ever sent to it.
 //!
-//! It is counted before a question leaves. So that not every question waits for the disk, a block is made durable first and
-//! then used up; a crash loses the rest of a block, and never counts too little. Whoever holds the state directory's lock
-//! writes it.
+//! Queries are counted before they are sent. To avoid a disk write per query, a block of queries is reserved
+//! durably and then used up. A crash loses the rest of the block, so the count is never too low. Only the
+//! holder of the state directory's lock writes the file.
 //!
-//! Who takes part in a private run may be a secret that its promise rests on, so that metrics tell of other runs alone: of
-//! whole blocks, since an exact count would show when a private run has used up a block and the file was written.
+//! A privacy guarantee may rely on participation being secret, so metrics only cover non-private runs. They
+//! report whole blocks, because an exact count would reveal when a private run caused the file to be written.
 
 use page::table::count;
 use serde::{Deserialize, Serialize};
@@ -16,10 +16,10 @@ use std::{
 
 /// Folder of the budgets within the state directory.
 const FOLDER: &str = "queries";
-/// Inputs that are made durable ahead.
+/// Number of queries reserved per disk write.
 const BLOCK: u64 = 1_000;
 
-/// Inputs that were asked for, or may have been.
+/// Numbers of queries that were sent or may have been sent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Count {
     /// Queries of all runs.
@@ -36,7 +36,7 @@ pub(super) struct Budget {
     file: PathBuf,
     limit: u64,
     used: Count,
-    /// Count in the file; at least `used`.
+    /// Count stored in the file, which is at least `used`.
     reserved: Count,
 }
 
@@ -51,41 +51,46 @@ fn read(file: &Path) -> io::Result<Count> {
     }
 }
 
-/// Inputs that a provider was asked for according to a state directory, at most a block too many while a worker runs.
+/// Reads a provider's query count from a state directory. While a worker runs, the count may be up to one
+/// block too high.
 ///
 /// # Errors
-/// If the file cannot be read or is damaged.
+/// Fails if the file is unreadable or corrupt.
 pub fn used(state_dir: &Path, provider: &str) -> io::Result<u64> {
     Ok(read(&file(state_dir, provider))?.queries)
 }
 
-/// Inputs that runs without `[privacy]` have asked a provider for, in whole blocks: what everybody may know.
+/// Returns the query count of runs without `[privacy]`, rounded up to whole blocks. This value is safe to
+/// publish.
 ///
 /// # Errors
-/// If the file cannot be read or is damaged.
+/// Fails if the file is unreadable or corrupt.
 pub(crate) fn used_openly(state_dir: &Path, provider: &str) -> io::Result<u64> {
     Ok(read(&file(state_dir, provider))?.open.next_multiple_of(BLOCK))
 }
 
 impl Budget {
-    /// Reads what is used up of `limit`.
+    /// Loads a provider's budget with the given `limit`.
     ///
     /// # Errors
-    /// If that cannot be known.
+    /// Fails if the stored count cannot be read.
     pub(super) fn open(state_dir: &Path, name: &str, limit: u64) -> Result<Self, String> {
         let file = file(state_dir, name);
         let unknown = |error: io::Error| {
-            format!("{}: {error}; without it nobody knows how much was asked of `{name}`", file.display())
+            format!(
+                "{}: {error}; without this file, the number of queries sent to `{name}` is unknown",
+                file.display()
+            )
         };
         let used = read(&file).map_err(unknown)?;
         fs::create_dir_all(state_dir.join(FOLDER)).map_err(unknown)?;
         Ok(Self { name: name.to_owned(), file, limit, used, reserved: used })
     }
 
-    /// Counts `queries` that are about to leave, for a private run or another.
+    /// Counts `queries` that are about to be sent.
     ///
     /// # Errors
-    /// If they are too many, or cannot be made durable; they must not leave then.
+    /// Fails if they exceed the budget or the count cannot be stored. They must then not be sent.
     pub(super) fn take(&mut self, queries: u64, is_private: bool) -> Result<(), String> {
         self.admit(queries)?;
         let due = Count {
@@ -105,16 +110,16 @@ impl Budget {
         Ok(())
     }
 
-    /// Takes back what was counted and never asked.
+    /// Refunds queries that were counted but never processed.
     pub(super) fn give_back(&mut self, queries: u64, is_private: bool) {
         self.used.queries -= queries;
         self.used.open -= if is_private { 0 } else { queries };
     }
 
-    /// Whether so many more may be asked.
+    /// Checks that `queries` more queries fit the budget.
     ///
     /// # Errors
-    /// Says how many are used of how many.
+    /// Reports the number used and the limit.
     pub(super) fn admit(&self, queries: u64) -> Result<(), String> {
         let Self { name, limit, used, .. } = self;
         let used = used.queries;
@@ -127,7 +132,7 @@ impl Budget {
         let queries = count(queries);
         let more = if left == 0 { String::new() } else { format!(", and {queries} more are needed") };
         Err(format!(
-            "{name}: {used} of {limit} queries used{more}; the worker's owner allows for more with `queries` in \
+            "{name}: {used} of {limit} queries used{more}; the worker's owner can allow more with `queries` in \
              [provider.{name}]"
         ))
     }
@@ -138,7 +143,7 @@ impl Budget {
 }
 
 impl Drop for Budget {
-    /// Gives the rest of the block back.
+    /// Refunds the unused part of the reserved block.
     fn drop(&mut self) {
         if self.used != self.reserved
             && let Err(error) = self.write(self.used)

@@ -1,10 +1,11 @@
-//! Questions to a provider: cut into requests, within rate and budget, and asked again where that can help.
+//! Client for a model provider. It splits queries into requests, enforces the rate limit and the budget, and
+//! retries transient failures.
 //!
-//! The id of a request is a digest of the question: what is asked again, by a worker that was killed as well, is the same
-//! request, which a provider may bill once. It counts as often as it is sent, unless the provider turned it away.
+//! A request's id is a digest of its content. A retry has the same id, even after a worker restart, so a
+//! provider can bill it once. The local budget counts every attempt that the provider did not turn away.
 //!
-//! An answer may take a minute, and the round may be over before. A question therefore waits for a moment only, and whoever
-//! still wants the answer asks again, which goes on waiting for the same request.
+//! A response may take a minute, and the round may end sooner. Each call therefore waits only briefly.
+//! Calling again continues to wait for the same request.
 
 use super::{
     ProviderConfig,
@@ -26,12 +27,12 @@ use tokio::{
     time::timeout,
 };
 
-/// Longest time between two tries where the provider names none.
+/// Maximum delay between retries if the provider does not specify one.
 const LONGEST_PAUSE: Duration = Duration::from_mins(1);
-/// Time that one call waits for an answer: a round that is over is noticed so soon.
+/// Time that one call waits for a response, which bounds how late a cancellation is noticed.
 const MOMENT: Duration = Duration::from_millis(250);
 
-/// A provider, as a worker asks it.
+/// A worker's client for one provider.
 #[derive(Debug)]
 pub(crate) struct Client {
     name: String,
@@ -45,46 +46,48 @@ pub(crate) struct Client {
 struct State {
     exchange: Arc<Exchange>,
     runtime: Option<Runtime>,
-    /// The request whose answer is under way.
+    /// The request that is in flight.
     sent: Option<Sent>,
-    /// Whether the run is private for which is asked.
+    /// Whether the current run is private.
     is_private: bool,
-    /// Read at the first question, when the worker holds its state directory.
+    /// Loaded on the first query, when the worker holds the lock on its state directory.
     budget: Option<Budget>,
     comparison: Comparison,
-    /// Digest of the run for which is asked.
+    /// Digest of the current run.
     run: [u8; 32],
-    /// Runs in which the same question was asked twice.
+    /// Runs for which the repeatability check has been done.
     tried: BTreeSet<[u8; 32]>,
-    /// Whether what is asked is a question that was asked before.
+    /// Whether the current query deliberately repeats an earlier one.
     is_repeating: bool,
-    /// Tries in a row that came to nothing.
+    /// Number of consecutive failed attempts.
     failures: u32,
-    /// Time at which the next request may leave.
+    /// Earliest time for the next request under the rate limit.
     free: Instant,
 }
 
-/// A request that has left, or is about to.
+/// A request that is in flight.
 #[derive(Debug)]
 struct Sent {
     id: String,
     answer: JoinHandle<Result<Reply, Lost>>,
 }
 
-/// Answers since [`Answers::begin`], all of one version.
+/// Responses since [`Answers::begin`], which all come from one model version.
 #[derive(Debug, Default)]
 struct Comparison {
     answers: BTreeMap<String, Vec<f32>>,
     version: Option<String>,
-    /// Whether another version has answered.
+    /// Whether a response came from a different model version.
     is_torn: bool,
-    /// Comparisons before this one that asked the same and were torn.
+    /// Number of earlier attempts at this comparison that a version change interrupted.
     before: u32,
 }
 
 impl Client {
+    /// Creates a client without connecting.
+    ///
     /// # Errors
-    /// If its key is missing, or its address or certificates cannot be used.
+    /// Fails if the API key is missing, or the address or certificates cannot be used.
     pub(crate) fn new(name: &str, provider: &ProviderConfig, config: &Config) -> Result<Self, String> {
         let read = |variable: &String| {
             std::env::var(variable)
@@ -112,7 +115,7 @@ impl Client {
         })
     }
 
-    /// Version of the model that has answered since [`Answers::begin`], if it has told one.
+    /// Returns the model version that has responded since [`Answers::begin`], if the provider reported one.
     pub(super) fn version(&self) -> Option<String> {
         self.with(|state| state.comparison.version.clone())
     }
@@ -121,7 +124,7 @@ impl Client {
         work(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Scores of the inputs of one request.
+    /// Returns the scores for inputs that fit in one request.
     fn request(&self, state: &mut State, question: Question<'_>) -> Result<Vec<f32>, Unanswered> {
         let Question { inputs, shape: [channels, height, width], classes } = question;
         let size = inputs.len() / (channels * height * width).max(1);
@@ -168,7 +171,7 @@ impl Client {
         Ok(scores)
     }
 
-    /// Sends a request, if rate and budget have room for it.
+    /// Sends a request if the rate limit and the budget allow it.
     fn send(&self, state: &mut State, ask: Ask) -> Result<(), Unanswered> {
         let wait = state.free.saturating_duration_since(Instant::now());
         if !wait.is_zero() {
@@ -216,14 +219,14 @@ impl State {
         self.budget.as_mut().ok_or_else(|| Unanswered::Refused("no budget".into()))
     }
 
-    /// Takes back what was counted for a request that never left, or was turned away.
+    /// Refunds a request that was never sent or was turned away.
     fn give_back(&mut self, client: &Client, queries: u64) -> Result<(), Unanswered> {
         let is_private = self.is_private;
         self.budget(client)?.give_back(queries, is_private);
         Ok(())
     }
 
-    /// Waits a moment for what comes back; `None`: it is still under way.
+    /// Waits briefly for the response. Returns `None` if it is still pending.
     fn receive(&mut self) -> Option<Result<Reply, Lost>> {
         let runtime = self.runtime.as_ref()?;
         let sent = self.sent.as_mut()?;
@@ -232,18 +235,18 @@ impl State {
         Some(answer.unwrap_or_else(|error| Err(Lost::counted(error.to_string()))))
     }
 
-    /// Closes the connection on which an answer is under way.
+    /// Abandons the request in flight and closes its connection.
     fn give_up(&mut self) {
         if self.sent.take().is_some()
             && let Some(runtime) = self.runtime.take()
         {
-            // A runtime must not be waited for where others run.
+            // Shut down in the background, because blocking on a runtime is not allowed inside another one.
             runtime.shutdown_background();
         }
     }
 
-    /// Another try: when the provider wants it, else after 1, 2, 4 … seconds, of which up to a half is left to chance, so
-    /// that workers do not come back together.
+    /// Schedules a retry after the provider's delay, or otherwise with exponential backoff (1, 2, 4 …
+    /// seconds). Jitter shortens the backoff by up to half, so that workers do not retry together.
     fn later(&mut self, after: Option<Duration>, why: String) -> Unanswered {
         let pause = Duration::from_secs(1 << self.failures.min(6)).min(LONGEST_PAUSE);
         self.failures += 1;
@@ -253,7 +256,7 @@ impl State {
 }
 
 impl Comparison {
-    /// Keeps an answer, if it is of the same version as the others.
+    /// Stores a response, or fails if its model version differs from the earlier ones.
     fn take(&mut self, id: String, version: Option<String>, scores: &[f32]) -> Result<(), Unanswered> {
         if let (Some(before), Some(now)) = (&self.version, &version)
             && before != now
@@ -269,7 +272,7 @@ impl Comparison {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // A runtime must not be waited for where others run.
+        // Shut down in the background, because blocking on a runtime is not allowed inside another one.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -282,7 +285,7 @@ impl Answers for Client {
         let data = &run.data.name;
         if !self.config.data.contains(data) {
             return Err(Unanswered::Refused(format!(
-                "examples of `{data}` may not go to the provider `{name}`; the worker's owner allows for it with `data` in \
+                "examples of `{data}` may not go to the provider `{name}`; the worker's owner can allow it with `data` in \
                  [provider.{name}]"
             )));
         }
@@ -316,7 +319,8 @@ impl Answers for Client {
     fn begin(&self) {
         self.with(|state| {
             let Comparison { is_torn, before, .. } = state.comparison;
-            // A provider that knows ids would give the old version's answer again.
+            // Change the request ids, or a provider that caches by id would repeat the old version's
+            // response.
             let before = if is_torn { before + 1 } else { 0 };
             state.comparison = Comparison { before, ..Comparison::default() };
         });

@@ -1,4 +1,4 @@
-//! Questions and answers as they travel, whichever protocol a provider speaks, and why an answer may be missing.
+//! Protocol-independent requests, responses and errors for model providers.
 
 use super::{Protocol, ProviderConfig, grpc::Grpc, http::Http};
 use identity::{Connector, Outward};
@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc, time::Duration};
 use tonic::codegen::http::Uri;
 
-/// An answer is there within this time, or lost.
+/// Timeout for a response.
 pub(super) const PATIENCE: Duration = Duration::from_mins(1);
-/// Longest time to wait that is believed.
+/// Upper limit on a retry delay that a provider requests.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_hours(24);
-/// Bytes of an answer, beside its scores.
+/// Maximum size of a response in bytes, excluding its scores.
 pub(super) const ANSWER_BYTES: usize = 64 * 1024;
-/// Beginning of the header that has the key.
+/// Prefix of the authorisation header's value.
 pub(super) const BEARER: &str = "Bearer ";
-/// Characters of a refusal that are told on.
+/// Maximum number of characters logged from a provider's error message.
 const REASON: usize = 200;
 
-/// One request.
+/// A request to score a batch of inputs.
 #[derive(Debug, Serialize)]
 pub(super) struct Ask {
     pub(super) request_id: String,
@@ -30,7 +30,7 @@ pub(super) struct Ask {
     pub(super) classes: usize,
 }
 
-/// A row of scores for each input.
+/// A provider's response, with one row of scores per input.
 #[derive(Debug, Deserialize)]
 pub(super) struct Reply {
     pub(super) scores: Vec<Vec<f32>>,
@@ -38,18 +38,18 @@ pub(super) struct Reply {
     pub(super) version: Option<String>,
 }
 
-/// Why there are no scores.
+/// Reason why a request returned no scores.
 #[derive(Debug)]
 pub(super) enum Lost {
-    /// The request has not left, or was turned away: it counts for nothing.
+    /// The request was not sent or was turned away, so it does not count against the budget.
     Free {
         why: String,
-        /// Time after which the provider wants to be asked again, if it says so.
+        /// Retry delay, if the provider specified one.
         after: Option<Duration>,
     },
-    /// The request may have been answered, and another may help.
+    /// The request may have been processed, so it counts against the budget. A retry may succeed.
     Counted { why: String, after: Option<Duration> },
-    /// Asking again would not help.
+    /// The failure is permanent.
     Refused(String),
 }
 
@@ -63,21 +63,21 @@ impl Lost {
     }
 }
 
-/// A refusal. A provider may repeat what it was sent, so that its words stay here, and `key` (the header with it) is taken
-/// out of them.
+/// Builds a permanent error. The provider's message may echo the request, so it is only logged locally, with
+/// the API key from the header `key` redacted.
 pub(super) fn refused(provider: &str, why: String, words: &str, key: Option<&str>) -> Lost {
     tracing::warn!(provider, text = quoted(words, key), "{why}");
     Lost::Refused(why)
 }
 
-/// The beginning of a provider's words, without the key.
+/// Truncates a provider's message and redacts the API key.
 pub(super) fn quoted(words: &str, key: Option<&str>) -> String {
     let key = key.map(|key| key.trim_start_matches(BEARER).trim()).filter(|key| !key.is_empty());
     let words = key.map_or_else(|| words.to_owned(), |key| words.replace(key, "(the key)"));
     words.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(REASON).collect()
 }
 
-/// Why an answer is missing that somebody has waited for.
+/// Returns the message for a response timeout.
 pub(super) fn late(provider: &str) -> String {
     let seconds = PATIENCE.as_secs();
     format!("{provider}: no answer within {seconds} s; a smaller `batch` in [provider.{provider}] may help")
@@ -91,8 +91,10 @@ pub(super) enum Exchange {
 }
 
 impl Exchange {
+    /// Creates the transport for the configured protocol.
+    ///
     /// # Errors
-    /// If address, key or certificates cannot be used.
+    /// Fails if the address, key or certificates cannot be used.
     pub(super) fn new(name: &str, config: &ProviderConfig, key: Option<&str>) -> Result<Self, String> {
         Ok(match config.protocol {
             Protocol::Http => Self::Http(Box::new(Http::new(name, config, key)?)),
@@ -109,8 +111,8 @@ impl Exchange {
     }
 }
 
-/// Opens connections through the proxy that the environment names, with TLS if the address asks for it. `protocols`: what
-/// is spoken over it (ALPN).
+/// Builds a connector that uses the environment's proxy, and TLS for `https` addresses. `protocols` is the
+/// ALPN list.
 pub(super) fn connector(
     config: &ProviderConfig,
     uri: &Uri,

@@ -1,4 +1,4 @@
-//! One request and its answer over gRPC (`proto/starling/v1/provider.proto`).
+//! gRPC transport for model providers (`proto/starling/v1/provider.proto`).
 
 use super::{
     ProviderConfig,
@@ -21,7 +21,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Milliseconds after which a server wants to be asked again, as gRPC's own retries have it.
+/// gRPC's standard metadata key for a retry delay in milliseconds.
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// Address and connection of a provider.
@@ -34,15 +34,17 @@ pub(super) struct Grpc {
 }
 
 impl fmt::Debug for Grpc {
-    /// Leaves the key out.
+    /// Omits the API key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Grpc").field("endpoint", &self.endpoint).finish_non_exhaustive()
     }
 }
 
 impl Grpc {
+    /// Creates the transport without connecting.
+    ///
     /// # Errors
-    /// If address, key or certificates cannot be used.
+    /// Fails if the address, key or certificates cannot be used.
     pub(super) fn new(name: &str, config: &ProviderConfig, key: Option<&str>) -> Result<Self, String> {
         let endpoint = Endpoint::from_shared(config.url.clone());
         let endpoint = endpoint.map_err(|error| format!("`{}`: {error}", config.url))?;
@@ -55,7 +57,7 @@ impl Grpc {
         Ok(Self { name: name.to_owned(), endpoint, key, connector, open: Mutex::default() })
     }
 
-    /// Sends a question and waits for its scores.
+    /// Sends a request and waits for its scores.
     pub(super) async fn ask(&self, ask: Ask) -> Result<Reply, Lost> {
         let opened = timeout(PATIENCE, self.connection()).await;
         let unopened = || format!("{}: no connection within {} s", self.name, PATIENCE.as_secs());
@@ -86,7 +88,7 @@ impl Grpc {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The open connection, or a new one.
+    /// Returns the open connection, or opens a new one.
     async fn connection(&self) -> Result<Channel, String> {
         let open = self.open().take();
         if let Some(mut channel) = open
@@ -98,7 +100,7 @@ impl Grpc {
         channel.map_err(|error| format!("{}: {}", self.name, chain(&error)))
     }
 
-    /// Reads what a failure says about later questions.
+    /// Classifies a gRPC error by whether to retry and whether it counts against the budget.
     fn lost(&self, status: &Status) -> Lost {
         let why = format!("{} answers {:?}", self.name, status.code());
         let after = status.metadata().get(PUSHBACK).and_then(|wait| wait.to_str().ok()).and_then(read_wait);
@@ -119,7 +121,8 @@ impl Grpc {
     }
 }
 
-/// None at all is no time to wait, and a negative one forbids it to gRPC's own retries alone.
+/// Parses a retry delay. Zero is ignored. So is a negative value, which only disables gRPC's built-in
+/// retries.
 fn read_wait(text: &str) -> Option<Duration> {
     let wait = Duration::from_millis(text.trim().parse().ok()?);
     Some(wait.min(LONGEST_WAIT)).filter(|wait| !wait.is_zero())

@@ -1,6 +1,6 @@
-//! One request and its answer over HTTP/1.1.
+//! HTTP/1.1 transport for model providers.
 //!
-//! It is `POST` with a JSON object, and so is its answer:
+//! The request is a `POST` with a JSON object, and the response is also a JSON object:
 //!
 //! ```json
 //! {"request_id": "5f0c…", "shape": [2, 1, 28, 28], "inputs": [0.0, …], "classes": 10}
@@ -27,13 +27,13 @@ use std::{
 use tokio::time::timeout;
 use tonic::codegen::Service;
 
-/// Bytes of a score as text, at most.
+/// Maximum size in bytes of one score in JSON.
 const SCORE_BYTES: usize = 32;
 
-/// An answer, whatever it says.
+/// An HTTP response with any status.
 struct Answer {
     status: StatusCode,
-    /// Time after which the provider wants to be asked again, if it says so.
+    /// Retry delay, if the provider specified one.
     retry_after: Option<Duration>,
     body: Bytes,
 }
@@ -49,15 +49,17 @@ pub(super) struct Http {
 }
 
 impl fmt::Debug for Http {
-    /// Leaves the key out.
+    /// Omits the API key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Http").field("uri", &self.uri).finish_non_exhaustive()
     }
 }
 
 impl Http {
+    /// Creates the transport without connecting.
+    ///
     /// # Errors
-    /// If address, key or certificates cannot be used.
+    /// Fails if the address, key or certificates cannot be used.
     pub(super) fn new(name: &str, config: &ProviderConfig, key: Option<&str>) -> Result<Self, String> {
         let uri: Uri = config.url.parse().map_err(|error| format!("`{}`: {error}", config.url))?;
         let authority = uri.authority().ok_or_else(|| format!("`{}` has no host", config.url))?;
@@ -72,7 +74,7 @@ impl Http {
         Ok(Self { name: name.to_owned(), uri, host, key, connector, open: Mutex::default() })
     }
 
-    /// Sends a question and waits for its scores.
+    /// Sends a request and waits for its scores.
     pub(super) async fn ask(&self, ask: &Ask) -> Result<Reply, Lost> {
         let json =
             serde_json::to_vec(ask).map_err(|error| Lost::Refused(format!("{}: {error}", self.name)))?;
@@ -80,7 +82,7 @@ impl Http {
         self.read(self.post(json, most).await?)
     }
 
-    /// Sends a JSON text and waits for what comes back, at most `most` bytes.
+    /// Posts a JSON body and reads a response of at most `most` bytes.
     async fn post(&self, json: Vec<u8>, most: usize) -> Result<Answer, Lost> {
         let opened = timeout(PATIENCE, self.connection()).await;
         let mut sender = opened
@@ -96,9 +98,9 @@ impl Http {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The open connection, or a new one.
+    /// Returns the open connection, or opens a new one.
     async fn connection(&self) -> Result<SendRequest<Full<Bytes>>, String> {
-        // Lets the old one notice that it was closed.
+        // Let the old connection's task notice if it was closed.
         tokio::task::yield_now().await;
         let open = self.open().take();
         if let Some(open) = open.filter(|open| !open.is_closed()) {
@@ -106,7 +108,7 @@ impl Http {
         }
         let io = self.connector.clone().call(self.uri.clone()).await.map_err(|error| error.to_string())?;
         let (sender, connection) = handshake(io).await.map_err(|error| error.to_string())?;
-        // What goes wrong there is told by the request.
+        // Connection errors are reported through the request.
         tokio::spawn(async move { drop(connection.await) });
         Ok(sender)
     }
@@ -131,7 +133,7 @@ impl Http {
         let lost =
             |error: &dyn fmt::Display| Lost::counted(format!("{}: the answer was lost: {error}", self.name));
         let response = sender.send_request(request).await.map_err(|error| {
-            // The provider had closed the connection before.
+            // A cancelled request was never sent, because the provider had already closed the connection.
             if error.is_canceled() { unsent(&error) } else { lost(&error) }
         })?;
         let status = response.status();
@@ -139,7 +141,7 @@ impl Http {
         let retry_after = wait.and_then(|wait| wait.to_str().ok()).and_then(read_wait);
         let body = match Limited::new(response.into_body(), most).collect().await {
             Ok(body) => body.to_bytes(),
-            // A refusal says enough by its status.
+            // An error status is enough without its body.
             Err(_) if !status.is_success() => Bytes::new(),
             Err(error) if error.is::<LengthLimitError>() => {
                 return Err(Lost::Refused(format!("{}: the answer is longer than {most} bytes", self.name)));
@@ -149,7 +151,7 @@ impl Http {
         Ok(Answer { status, retry_after, body })
     }
 
-    /// Reads an answer, or what it says about later ones.
+    /// Parses a successful response, or classifies a failed one.
     fn read(&self, answer: Answer) -> Result<Reply, Lost> {
         let Answer { status, retry_after: after, body } = answer;
         let why = format!("{} answers {status}", self.name);
@@ -158,8 +160,8 @@ impl Http {
                 if error.is_eof() {
                     return Lost::counted(format!("{}: the answer breaks off", self.name));
                 }
-                // The error may quote the answer, so that it stays here.
-                tracing::warn!(provider = self.name, %error, "an answer that cannot be read");
+                // The error may quote the response, so it is only logged locally.
+                tracing::warn!(provider = self.name, %error, "cannot parse the provider's response");
                 Lost::Refused(format!("{}: the answer has no `scores` that can be read", self.name))
             });
         }
@@ -174,7 +176,8 @@ impl Http {
     }
 }
 
-/// Seconds, or a date (RFC 9110, 10.2.3). None at all is no time to wait: a budget would be gone in a moment.
+/// Parses `Retry-After` as seconds or a date (RFC 9110, 10.2.3). Zero is ignored, because immediate retries
+/// would drain the budget.
 fn read_wait(text: &str) -> Option<Duration> {
     let date = || httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok();
     let wait = text.trim().parse().ok().map(Duration::from_secs).or_else(date)?;

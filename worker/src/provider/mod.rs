@@ -1,7 +1,7 @@
-//! Providers of models that only answer: where they are, what may be asked of them, and who asks.
+//! Configuration and clients for providers of black-box models, which can only be queried.
 //!
-//! A run names a provider; the worker's configuration says what that means on this machine. Address and key never travel.
-//! Everything that is asked costs somebody money, so the budget is the first thing that a question meets.
+//! A run names a provider, and the worker's configuration maps that name to an address and a key. Neither is
+//! sent to the coordinator. Queries cost money, so each one is first checked against the budget.
 
 mod budget;
 mod client;
@@ -23,43 +23,47 @@ use serde::{Deserialize, Serialize};
 use std::{cmp::Ordering, collections::BTreeMap, path::PathBuf, sync::Arc};
 use tonic::codegen::http::Uri;
 
-/// Language of a provider.
+/// Protocol that a provider uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     /// JSON over HTTP/1.1.
     #[default]
     Http,
-    /// `starling.v1.Provider`.
+    /// The gRPC service `starling.v1.Provider`.
     Grpc,
 }
 
-/// A provider, as `[provider.NAME]` of a worker's configuration describes it.
+/// The `[provider.NAME]` section of a worker's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProviderConfig {
-    /// Address that answers questions.
+    /// URL of the provider's scoring endpoint.
     pub url: String,
-    /// What is spoken there.
+    /// Protocol of the endpoint: `http` (the default) or `grpc`.
     #[serde(default, skip_serializing_if = "is_usual")]
     pub protocol: Protocol,
-    /// Data sets whose examples may go there. A run file names a data set and a provider, and its author is not their owner.
+    /// Data sets whose examples may be sent to this provider. The list stops a run's author from sending any
+    /// other data there.
     pub data: Vec<String>,
-    /// Name of the environment variable that holds the key, which is sent as a bearer token; absent: none is sent.
+    /// Name of the environment variable that holds the API key, which is sent as a bearer token. By default
+    /// no key is sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_env: Option<String>,
-    /// The most inputs that this worker ever asks for, over all runs.
+    /// Maximum total number of inputs that this worker sends, across all runs.
     pub queries: u64,
-    /// The most inputs in a minute; absent: as fast as it answers.
+    /// Maximum number of inputs per minute. No limit by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per_minute: Option<u32>,
-    /// The most inputs in a request.
+    /// Maximum number of inputs per request. Defaults to 32.
     #[serde(default = "default_batch")]
     pub batch: usize,
-    /// Certificates (PEM) of whoever vouches for the provider; absent: those that this machine trusts.
+    /// PEM file with the certificate authorities to trust for this provider. Defaults to the system's trust
+    /// store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
-    /// Smallest and largest number that the provider takes; inputs are cut off there once the prompt is on them.
+    /// Minimum and maximum input values that the provider accepts. Inputs are clamped to this range after the
+    /// prompt is added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<[f32; 2]>,
 }
@@ -74,7 +78,8 @@ fn default_batch() -> usize {
 }
 
 impl ProviderConfig {
-    /// Checks what the types cannot say. `insecure`: whether records may travel in clear.
+    /// Validates the constraints that the types do not enforce. `insecure` allows records to be sent
+    /// unencrypted.
     pub(crate) fn check(&self, name: &str, insecure: bool) -> Result<(), ConfigError> {
         let wrong = |value: String, expected: &str| {
             let value = format!("{value} for `{name}`");
@@ -113,10 +118,10 @@ impl ProviderConfig {
     }
 }
 
-/// Makes a client for each provider of a configuration. Nothing is asked yet.
+/// Creates a client for each configured provider, without connecting.
 ///
 /// # Errors
-/// If a key is not there, or certificates cannot be read.
+/// Fails if an API key is missing or certificates cannot be read.
 pub(crate) fn clients(config: &Config) -> Result<BTreeMap<String, Arc<dyn Answers>>, String> {
     let mut clients = BTreeMap::new();
     for (name, provider) in &config.providers {

@@ -1,5 +1,7 @@
-//! A provider that is asked by a person at a terminal, who judges a prompt or simulates: there is no round that could be
-//! over, and what is looked at twice is paid for once.
+//! A blocking provider client for interactive commands, such as evaluating a prompt or running a simulation.
+//!
+//! There is no round deadline, so it retries by itself. It caches responses, so a repeated input is billed
+//! once.
 
 use super::Client;
 use crate::{Config, WorkerError, client_state::lock};
@@ -14,23 +16,23 @@ use std::{
     thread::sleep,
 };
 
-/// Tries in a row without an answer after which a person wants to know.
+/// Number of consecutive retries before the error is shown to the user.
 const TRIES: u32 = 8;
 
-/// Inputs whose answers are kept where nobody says how many are looked at: all of a usual test set.
+/// Default number of cached responses, enough for a typical test set.
 const KNOWN: usize = 100_000;
 
 /// Digest of an input, with its shape.
 type Key = [u8; 32];
 
-/// Reason why a provider cannot be asked.
+/// Error in opening a provider for interactive use.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PatientError {
     /// The worker's configuration does not know the provider.
     #[error("the worker's configuration has no provider `{0}`; add a section [provider.{0}]")]
     Unknown(String),
-    /// The worker's state directory, in which queries are counted, cannot be made.
+    /// The worker's state directory, which stores the query count, cannot be created.
     #[error("{}: {source}", folder.display())]
     Folder {
         /// The state directory.
@@ -38,38 +40,39 @@ pub enum PatientError {
         /// Error of the operating system.
         source: io::Error,
     },
-    /// Another process counts the queries.
+    /// Another process holds the lock on the state directory.
     #[error(transparent)]
     Locked(#[from] WorkerError),
     /// The provider's key, address or certificates cannot be used.
     #[error("{0}")]
     Settings(String),
-    /// The worker's owner does not allow for so many queries.
+    /// The requested number of queries exceeds the budget.
     #[error("{0}")]
     Budget(Unanswered),
 }
 
-/// A provider of a worker's configuration. It answers, or fails for good.
+/// A provider client that blocks until it has a response or a permanent error.
 #[derive(Debug)]
 pub struct Patient {
     client: Client,
-    /// Tells the person why it takes longer.
+    /// Callback that shows the user messages about delays and model changes.
     tell: fn(String),
-    /// Answers so far: several measures look at the same inputs.
+    /// Cached responses, because several metrics use the same inputs.
     known: Mutex<BTreeMap<Key, Vec<f32>>>,
-    /// The most of them.
+    /// Maximum number of cached responses.
     most: usize,
-    /// Version of the model that answered last.
+    /// Model version of the last response.
     version: Mutex<Option<String>>,
-    /// The budget is the worker's, and one process counts at a time.
+    /// Lock on the worker's state directory, because only one process may update the budget.
     _lock: File,
 }
 
 impl Patient {
-    /// Turns to a provider, for so many inputs. Nothing is asked yet.
+    /// Opens a provider and checks that `inputs` queries fit its budget. Sends nothing yet.
     ///
     /// # Errors
-    /// If this configuration does not know it, the budget is too small, or a worker uses it.
+    /// Fails if the provider is not configured, the budget is too small, or a worker is using the state
+    /// directory.
     pub fn open(config: &Config, name: &str, inputs: u64, tell: fn(String)) -> Result<Self, PatientError> {
         let provider = config.providers.get(name).ok_or_else(|| PatientError::Unknown(name.to_owned()))?;
         let folder = &config.state_dir;
@@ -88,13 +91,13 @@ impl Patient {
         })
     }
 
-    /// Keeps the answers for so many inputs: those that are looked at more than once.
+    /// Sets the number of responses to cache, which should cover all inputs that are used more than once.
     #[must_use]
     pub fn keeping(self, most: usize) -> Self {
         Self { most, ..self }
     }
 
-    /// Asks until there is an answer.
+    /// Sends a query, retrying until it succeeds or fails permanently.
     fn ask(&self, question: Question<'_>) -> Result<Vec<f32>, Unanswered> {
         self.client.begin();
         let mut tries = 0;
@@ -102,7 +105,7 @@ impl Patient {
             match self.client.scores(question) {
                 Err(Unanswered::Wait { after }) => sleep(after),
                 Err(Unanswered::Later { after, why }) if tries < TRIES => {
-                    (self.tell)(format!("{why}; it is asked again in {:.0} s", after.as_secs_f64().ceil()));
+                    (self.tell)(format!("{why}; retrying in {:.0} s", after.as_secs_f64().ceil()));
                     tries += 1;
                     sleep(after);
                 }
@@ -123,7 +126,7 @@ impl Patient {
         }
     }
 
-    /// Tells the person if answers come from another model than those before.
+    /// Warns the user if the model version has changed.
     fn follow_version(&self) {
         let Some(now) = self.client.version() else { return };
         let before = self.version.lock().unwrap_or_else(PoisonError::into_inner).replace(now.clone());
@@ -151,7 +154,7 @@ impl Answers for Patient {
             let inputs: Vec<f32> = new.values().copied().flatten().copied().collect();
             let scores = self.ask(Question { inputs: &inputs, ..question })?;
             if known.len() + new.len() > self.most {
-                // Prompts that are trained make new inputs all the time.
+                // Evict old entries, because training a prompt keeps producing new inputs.
                 known.retain(|key, _| keys.contains(key));
             }
             known.extend(new.into_keys().zip(scores.chunks_exact(question.classes).map(<[f32]>::to_vec)));

@@ -1,8 +1,8 @@
-//! Keys that a worker has seen first under a name, as SSH remembers those of hosts.
+//! Trust on first use for other workers' keys, as SSH does for hosts.
 //!
-//! They count where the owner has no file of known workers. Another key under a known name is refused, since the
-//! coordinator could have made it, until the owner says that it is right: `starling worker trust NAME`. That command
-//! writes the file while the worker runs, hence the lock.
+//! These keys apply unless the owner configures a file of known workers. A different key under a known name
+//! is rejected, because the coordinator could have forged it. The owner accepts it with `starling worker
+//! trust NAME`. That command edits the file while the worker runs, so the file has a lock.
 
 use super::key_folder::KeyFault;
 use masks::{Digest, Fingerprint};
@@ -19,11 +19,11 @@ use std::{
 /// A worker whose key is remembered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coworker {
-    /// The key that it must show.
+    /// The key that this worker must present.
     pub key: Fingerprint,
-    /// Seconds since 1970 at which that key was accepted.
+    /// Time at which the key was accepted, in Unix seconds.
     pub since: u64,
-    /// Another key that was shown last under its name, and refused.
+    /// The most recent different key that was presented under this name and rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Fingerprint>,
 }
@@ -31,7 +31,7 @@ pub struct Coworker {
 /// Why a worker's new key cannot be trusted.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    /// There is nothing to decide.
+    /// The worker is unknown or has presented no new key.
     #[error("{0}")]
     Nothing(String),
     /// The file cannot be used.
@@ -46,12 +46,12 @@ pub struct Coworkers {
 }
 
 impl Coworkers {
-    /// Those of the worker with this state directory.
+    /// Creates a handle to the file in a worker's state directory.
     pub fn new(state_dir: &Path) -> Self {
         Self { path: state_dir.join("coworkers.json") }
     }
 
-    /// Workers by name.
+    /// Reads the remembered workers, by name.
     pub(super) fn read(&self) -> Result<BTreeMap<String, Coworker>, KeyFault> {
         let read = match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -76,7 +76,7 @@ impl Coworkers {
         Ok(result)
     }
 
-    /// Remembers the keys of workers that were not known, durably.
+    /// Durably stores the keys of workers that are not known yet.
     pub(super) fn remember(&self, newcomers: &BTreeMap<String, Digest>) -> Result<(), KeyFault> {
         self.change(|known| {
             for (name, key) in newcomers {
@@ -86,7 +86,7 @@ impl Coworkers {
         })
     }
 
-    /// Notes the key that was refused, and says what the owner can do.
+    /// Records a rejected key and returns instructions for the owner.
     pub(super) fn refuse(&self, name: &str, shown: Fingerprint) -> Result<String, KeyFault> {
         let since = self.change(|known| {
             let coworker = known.get_mut(name)?;
@@ -97,16 +97,16 @@ impl Coworkers {
         let folder = self.path.parent().unwrap_or(Path::new("."));
         let folder = path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         Ok(format!(
-            "\"{name}\" shows another key than {since}. If its owner confirms by telephone that it was set up anew, as \
-             {shown}: `starling worker trust {name} --state-dir {}`. Until then no update leaves",
+            "\"{name}\" shows another key than {since}. If its owner confirms by telephone that its new key is \
+             {shown}: `starling worker trust {name} --state-dir {}`. Until then this worker sends no update",
             folder.display()
         ))
     }
 
-    /// Accepts the key that was refused last under a name; the answer is that key.
+    /// Accepts and returns the most recently rejected key for a name.
     ///
     /// # Errors
-    /// If no other key was shown, or the file cannot be used.
+    /// Fails if no different key was presented or the file cannot be used.
     pub fn trust(&self, name: &str) -> Result<Fingerprint, TrustError> {
         let trusted = self.change(|known| {
             let Some(coworker) = known.get_mut(name) else {

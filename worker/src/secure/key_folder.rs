@@ -1,21 +1,24 @@
-//! Keys and commitments of secure aggregation on disk.
+//! On-disk keys and commitments for secure aggregation.
 //!
 //! ```text
-//! STATE_DIR/vouching.key          for ever
-//! STATE_DIR/secure/CACHEDIR.TAG   asks backups to leave this folder out
-//! STATE_DIR/secure/RUN.key        mask key, until the run is over
-//! STATE_DIR/secure/RUN.record     last upload and last vote, for ever
-//! STATE_DIR/secure/RUN.noised     masking group of each update with a noise share, for ever
+//! STATE_DIR/vouching.key          identity key, kept permanently
+//! STATE_DIR/secure/CACHEDIR.TAG   asks backup tools to skip this folder
+//! STATE_DIR/secure/RUN.key        mask key, kept until the run ends
+//! STATE_DIR/secure/RUN.record     last upload and last vote, kept permanently
+//! STATE_DIR/secure/RUN.noised     masking group of each update with a noise share, kept permanently
 //! STATE_DIR/secure/models         models that the worker has trained: see `models`
 //! ```
 //!
-//! A worker that is restored from an older copy has forgotten its last vote and could be made to vote twice. Without its
-//! mask key it cannot: it introduces itself anew. Hence the folder of its own.
+//! A worker restored from a backup would forget its last vote and could be made to vote twice. Without its
+//! mask key it must repeat the key exchange instead. The mask keys are therefore in a folder that backups
+//! skip.
 //!
-//! A run that is over may come back, if its coordinator's folder is put back from an older copy. Records therefore stay,
-//! without secrets: a worker takes part in no round twice. A folder that was made anew counts its runs from 1 again, and
-//! may use the same names; it has another history. A coordinator can announce any history, so a change of history
-//! replaces the mask key and erases no commitment: those of a history apply again when that history returns.
+//! An ended run can reappear if the coordinator is restored from a backup. Records are therefore kept,
+//! without their secrets, so that a worker never takes part in a round twice.
+//!
+//! A coordinator with a new data directory numbers its runs from 1 again and may reuse names, but it has a
+//! new history id. A coordinator can claim any history id. A change of history therefore replaces the mask
+//! key but erases no commitments, which apply again if their history returns.
 
 use masks::{Digest, MaskKey, VouchingKey, participant::Record};
 use proto::names::RunId;
@@ -28,24 +31,24 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// First line of the tag, by which backup programs know it (bford.info/cachedir).
+/// Content of `CACHEDIR.TAG`. Backup tools recognise its first line (bford.info/cachedir).
 const TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n# Keys and votes of starling. A copy of them that is put \
                    back could open a single update.\n";
-/// Keys of a run of which nothing was heard for so long are erased: its end may have been missed.
+/// A run's keys are erased after this long without activity, in case the worker missed the end of the run.
 const SILENT: Duration = Duration::from_hours(30 * 24);
 const KEY: &str = "key";
 const RECORD: &str = "record";
 const NOISED: &str = "noised";
-/// Bytes of an entry in that file: the round, the digest of the update and the digest of the group.
+/// Size of an entry in the `.noised` file: the round, the update's digest and the group's digest.
 const NOISED_ENTRY: usize = 8 + 32 + 32;
 
-/// A file that cannot be used.
+/// Error in reading or writing a key file.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {error}", path.display())]
 pub struct KeyFault {
-    /// The file.
+    /// Path of the file.
     path: PathBuf,
-    /// Why.
+    /// Underlying error.
     error: io::Error,
 }
 
@@ -56,14 +59,15 @@ impl KeyFault {
     }
 }
 
-/// Facts that a worker must not forget in a run.
+/// A worker's persistent commitments in one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stored {
     /// Last upload and last vote.
     pub(super) record: Record,
-    /// Digest of the update that the upload secret was drawn for: it never masks another one.
+    /// Digest of the update that the upload secret was generated for. The secret never masks any other
+    /// update.
     pub(super) update: Option<Digest>,
-    /// History of the coordinator whose run it is: copies of its folder have the same.
+    /// History id of the run's coordinator. Backups of a coordinator share its id.
     #[serde(default)]
     pub(super) history: u64,
     /// Commitments that were made in runs of the same name under other histories.
@@ -77,7 +81,7 @@ impl Stored {
     }
 }
 
-/// The folder of keys, and the key beside it.
+/// Paths of the per-run key folder and the worker's identity key.
 #[derive(Debug)]
 pub(super) struct KeyFolder {
     vouching: PathBuf,
@@ -85,7 +89,7 @@ pub(super) struct KeyFolder {
 }
 
 impl KeyFolder {
-    /// Opens the folder and finishes what a crash has interrupted.
+    /// Opens the folder and completes any cleanup that a crash interrupted.
     pub(super) fn open(state_dir: &Path) -> Result<Self, KeyFault> {
         let runs = folder(state_dir);
         let open = || {
@@ -93,7 +97,7 @@ impl KeyFolder {
             files::remove_partial(&runs)?;
             files::finish_erasing(&runs)?;
             let tag = runs.join("CACHEDIR.TAG");
-            // Before there is any key.
+            // Write the tag before any key exists.
             if tag.exists() { Ok(()) } else { write(&tag, TAG.as_bytes()) }
         };
         open().map_err(KeyFault::at(&runs))?;
@@ -102,21 +106,22 @@ impl KeyFolder {
         Ok(folder)
     }
 
-    /// The key by which others know this worker.
+    /// Returns the identity key by which other workers recognise this one.
     pub(super) fn vouching_key(&self) -> Result<VouchingKey, KeyFault> {
         Ok(VouchingKey::new(&read_or_make(&self.vouching)?))
     }
 
-    /// The mask key of a run, if there is one.
+    /// Reads a run's mask key, if there is one.
     pub(super) fn mask_key(&self, run: &RunId) -> Result<Option<MaskKey>, KeyFault> {
         Ok(read_key(&self.path(run, KEY))?.map(MaskKey::new))
     }
 
-    /// The mask key of a run of the coordinator with this history; a new one is durable before anybody hears of it.
+    /// Returns the mask key for a run under this coordinator history. A new key is stored durably before it
+    /// is used.
     pub(super) fn make_mask_key(&self, run: &RunId, history: u64) -> Result<MaskKey, KeyFault> {
         let path = self.path(run, KEY);
         if path.exists() && self.stored(run)?.history != history {
-            // That run is another one, of whose end nobody tells any more.
+            // The existing key belongs to another history, whose run will never be reported as ended.
             self.erase_key(run)?;
         }
         if !path.exists() {
@@ -137,7 +142,7 @@ impl KeyFolder {
             tracing::warn!(
                 %run,
                 "this worker knows a run of that name, up to round {last}, from another coordinator, or from the time before \
-                 this one's data directory was made anew. If neither is so, ask who runs the coordinator: the difference of \
+                 this one's data directory was recreated. If neither applies, ask the coordinator's operator: the difference of \
                  two sums of the same round may show one worker's update"
             );
             other_histories.insert(before.history, before.record);
@@ -192,11 +197,11 @@ impl KeyFolder {
     }
 
     fn path(&self, run: &RunId, extension: &str) -> PathBuf {
-        // A run's name may have points in it.
+        // Do not use `with_extension`, because a run id may contain dots.
         self.runs.join(format!("{run}.{extension}"))
     }
 
-    /// Erases the keys of runs that nobody spoke of any more.
+    /// Erases the keys of runs that have been inactive for too long.
     fn drop_silent(&self, now: SystemTime) -> Result<(), KeyFault> {
         let is_silent = |path: &Path| {
             let changed = fs::metadata(path).and_then(|data| data.modified());
@@ -217,7 +222,7 @@ impl KeyFolder {
     }
 }
 
-/// Folder of all that backups leave out.
+/// Returns the folder that backups should skip.
 pub(super) fn folder(state_dir: &Path) -> PathBuf {
     state_dir.join("secure")
 }
@@ -227,7 +232,7 @@ pub(super) fn mask_key_file(state_dir: &Path, run: &RunId) -> PathBuf {
     folder(state_dir).join(format!("{run}.{KEY}"))
 }
 
-/// Path of the key by which others know a worker.
+/// Returns the path of a worker's identity key.
 pub(super) fn vouching_file(state_dir: &Path) -> PathBuf {
     state_dir.join("vouching.key")
 }
@@ -249,7 +254,7 @@ fn read_key(path: &Path) -> Result<Option<Digest>, KeyFault> {
     key.map(Some).map_err(KeyFault::at(path))
 }
 
-/// Reads a key, or draws it where there is none. Of two processes that draw at once one wins, and both have its key.
+/// Reads a key, generating it if it does not exist. If two processes race, both get the winner's key.
 pub(super) fn read_or_make(path: &Path) -> Result<Digest, KeyFault> {
     if let Some(key) = read_key(path)? {
         return Ok(key);

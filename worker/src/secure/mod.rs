@@ -1,9 +1,9 @@
-//! Secure aggregation, the worker's side: what its owner demands, keys and commitments on disk, and the steps that the
-//! coordinator asks for.
+//! The worker's side of secure aggregation: the owner's settings, the keys and commitments on disk, and the
+//! protocol steps.
 //!
-//! The crate `masks` decides what may be signed and opened. Reading order: [`Secure`] (the owner's section), `rounds`
-//! (decisions and disk in the right order), `key_folder` (which file is kept for how long), [`Coworkers`],
-//! `models` (which of them come again).
+//! The `masks` crate decides what may be signed and revealed. Suggested reading order: [`Secure`] (settings),
+//! `rounds` (protocol steps and persistence), `key_folder` (files and their retention), [`Coworkers`] (other
+//! workers' keys) and `models` (detection of repeated models).
 
 mod coworkers;
 mod key_folder;
@@ -23,15 +23,15 @@ use masks::{Fingerprint, VouchingKey};
 use proto::names::RunId;
 use std::path::Path;
 
-/// Whether the worker with this state directory keeps a mask key of that run.
+/// Returns whether this state directory holds a mask key for the run.
 pub(crate) fn has_keys(state_dir: &Path, run: &str) -> bool {
     run.parse::<RunId>().is_ok_and(|run| key_folder::mask_key_file(state_dir, &run).exists())
 }
 
-/// Fingerprint of the worker with this state directory, whose key is made if there is none yet.
+/// Returns the fingerprint of the worker's identity key, generating the key if necessary.
 ///
 /// # Errors
-/// If the key cannot be read or kept.
+/// Fails if the key cannot be read or stored.
 pub fn fingerprint(state_dir: &Path) -> Result<Fingerprint, KeyFault> {
     std::fs::create_dir_all(state_dir).map_err(KeyFault::at(state_dir))?;
     let key = key_folder::read_or_make(&key_folder::vouching_file(state_dir))?;

@@ -1,8 +1,8 @@
-//! Models that a worker has trained in secure rounds, to notice one that comes again.
+//! Records the models that a worker has trained in secure rounds, to detect repeats.
 //!
-//! Two sums from one model whose sets differ by one worker differ by about that worker's update, and a coordinator can
-//! bring that about: by a round that it calls void, or by a second run. No mask helps there, so the owner is told. What is
-//! kept outlives the runs.
+//! If two sums start from the same model and their groups differ by one worker, their difference approximates
+//! that worker's update. A coordinator can cause this by voiding a round or starting a second run. Masks do
+//! not prevent it, so the worker warns its owner. The record outlives the runs.
 
 use super::key_folder::{KeyFault, folder};
 use proto::{digest::Digest, names::RunId};
@@ -12,22 +12,23 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Models that are remembered, the newest ones.
+/// Number of most recent models to remember.
 const MOST: usize = 1_024;
 
-/// The file, with a line `DIGEST RUN ROUND` for each model.
+/// A file with one `DIGEST RUN ROUND` line per trained model.
 #[derive(Debug)]
 pub(super) struct TrainedModels {
     file: PathBuf,
 }
 
 impl TrainedModels {
-    /// Those of the worker with this state directory.
+    /// Creates a handle to the file in a worker's state directory.
     pub(super) fn new(state_dir: &Path) -> Self {
         Self { file: folder(state_dir).join("models") }
     }
 
-    /// Notes the model of a round; gives run and round in which it was trained last, if that was another one.
+    /// Records a round's model. If it was trained in another round before, returns the latest such run and
+    /// round.
     pub(super) fn note(
         &self,
         model: &Digest,
@@ -41,7 +42,7 @@ impl TrainedModels {
         let line = format!("{model} {run} {round}");
         let mut lines: Vec<&str> = text.lines().collect();
         if lines.contains(&line.as_str()) {
-            // It is offered once more.
+            // This is a retry of the same upload.
             return Ok(None);
         }
         let model = model.to_string();

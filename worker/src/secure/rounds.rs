@@ -1,7 +1,8 @@
-//! A worker's part in secure rounds: [`Participant`] decides, and this does what it says on disk, in that order.
+//! A worker's steps in secure rounds. [`Participant`] makes the decisions, and this module persists them
+//! before anything is sent.
 //!
-//! What binds a worker is read from the disk for each step and never from memory, so that a step after a restart is the
-//! same as one without. Only the circle of a run's last round is in memory; the coordinator tells it anew.
+//! Commitments are read from disk for every step, so a restart makes no difference. Only the masking group of
+//! a run's latest round is kept in memory, and the coordinator resends it.
 
 use super::{
     Secure,
@@ -18,35 +19,36 @@ use masks::{
 use proto::names::{RunId, WorkerName};
 use std::{collections::BTreeMap, path::Path};
 
-/// Why a worker does not do what a secure round asks of it.
+/// Reason why a worker declines a step of a secure round.
 #[derive(Debug, thiserror::Error)]
 pub enum SecureFault {
-    /// It would open a way to a single update.
+    /// The step could expose an individual update.
     #[error(transparent)]
     Objection(#[from] Objection),
-    /// The coordinator's message cannot be used.
+    /// The coordinator's message is malformed.
     #[error(transparent)]
     Message(#[from] proto::secure::SecureError),
-    /// A member's name is none: it would end in logs and in commands that the owner is advised to give.
+    /// A member's name is invalid. It is rejected because names appear in logs and in commands suggested to
+    /// the owner.
     #[error("the members' list has a name that no worker can have: {0}")]
     Name(#[from] proto::names::NameError),
-    /// A worker shows another key than the one that is remembered.
+    /// A worker presented a key that differs from the remembered one.
     #[error("{0}")]
     OtherKey(String),
-    /// Keys or commitments cannot be read or kept.
+    /// Keys or commitments cannot be read or stored.
     #[error("keys of secure aggregation: {0}")]
     Disk(#[from] KeyFault),
-    /// The owner's file of known workers.
+    /// The owner's file of known workers cannot be used.
     #[error(transparent)]
     Known(#[from] ConfigError),
-    /// The coordinator tells another number of updates than the run file.
+    /// The coordinator's minimum number of updates is lower than the run file's.
     #[error(
         "{least} updates would be enough for a sum, but the run file says {needed} (`cohort.min_updates`)"
     )]
     Least {
-        /// Number by which the members would go.
+        /// Minimum that the masking group would use.
         least: usize,
-        /// Number that follows from the run file.
+        /// Minimum that the run file requires.
         needed: usize,
     },
     /// Two sums with the same noise share would reveal the update with that share alone.
@@ -58,19 +60,20 @@ pub enum SecureFault {
         /// Round of the update.
         round: u64,
     },
-    /// There is no mask key: the worker lost its disk, or the run was over.
-    #[error("this worker has no mask key for the run any more; it introduces itself anew for the next round")]
+    /// The mask key is missing, because the worker lost its disk or the run had ended.
+    #[error("this worker has no mask key for the run any more; it will create a new key for the next round")]
     NoKey,
 }
 
 impl SecureFault {
-    /// Whether the worker's owner can settle it while the round is open: keys of others are read anew for each step.
+    /// Returns whether the owner can fix the problem while the round is open. Other workers' keys are
+    /// reloaded for each step.
     pub fn can_settle(&self) -> bool {
         matches!(self, Self::OtherKey(_) | Self::Known(_) | Self::Objection(Objection::Stranger { .. }))
     }
 }
 
-/// Keys, commitments and circles of a worker.
+/// A worker's keys, commitments and masking groups.
 #[derive(Debug)]
 pub struct SecureRounds {
     worker: WorkerName,
@@ -79,17 +82,17 @@ pub struct SecureRounds {
     coworkers: Coworkers,
     models: TrainedModels,
     circles: BTreeMap<RunId, Circle>,
-    /// History of the coordinator that the worker talks to.
+    /// History id of the current coordinator.
     history: u64,
-    /// The last objection that the owner was told.
+    /// The last objection that was logged for the owner.
     told: String,
 }
 
 impl SecureRounds {
-    /// Opens what is on disk. Only for the process that holds the state directory.
+    /// Opens the stored keys. The caller must hold the state directory's lock.
     ///
     /// # Errors
-    /// If keys or the owner's file cannot be used.
+    /// Fails if the keys or the file of known workers cannot be used.
     pub fn open(state_dir: &Path, worker: &WorkerName, settings: &Secure) -> Result<Self, SecureFault> {
         settings.read_known()?;
         let folder = KeyFolder::open(state_dir)?;
@@ -106,26 +109,26 @@ impl SecureRounds {
         })
     }
 
-    /// Names the coordinator of all further steps by its history. Copies of its folder have the same; runs of another one
-    /// may have the same names.
+    /// Sets the coordinator history id for subsequent steps. Backups of a coordinator share its id, while
+    /// another coordinator may reuse its run names.
     pub fn serve(&mut self, history: u64) {
         self.history = history;
     }
 
-    /// Introduces the worker to the others of a run, alike every time.
+    /// Builds this worker's key exchange message for a run. Repeated calls return the same message.
     ///
     /// # Errors
-    /// If its keys cannot be kept.
+    /// Fails if the keys cannot be stored.
     pub fn introduce(&self, run: &RunId) -> Result<Introduction, SecureFault> {
         let mask_key = self.folder.make_mask_key(run, self.history)?;
         let vouching_key = self.folder.vouching_key()?;
         Ok(Introduction::new(run.as_str(), self.worker.as_str(), &mask_key, &vouching_key))
     }
 
-    /// Accepts the members of a round.
+    /// Validates and accepts a round's masking group.
     ///
     /// # Errors
-    /// If the worker takes no part with them.
+    /// Fails if the worker declines to take part with this group.
     pub fn meet(&mut self, run: &RunId, circle: Circle) -> Result<(), SecureFault> {
         for member in circle.members() {
             member.worker.parse::<WorkerName>()?;
@@ -136,23 +139,23 @@ impl SecureRounds {
         Ok(())
     }
 
-    /// Whether the owner has not just been told that objection.
+    /// Returns whether this objection differs from the last one logged, and remembers it.
     pub fn is_news(&mut self, objection: &str) -> bool {
         let is_news = self.told != objection;
         objection.clone_into(&mut self.told);
         is_news
     }
 
-    /// Number of the last round whose members it has accepted.
+    /// Returns the last round whose masking group was accepted.
     pub fn met(&self, run: &RunId) -> Option<u64> {
         self.circles.get(run).map(|circle| circle.terms().round)
     }
 
-    /// Refuses members who would sum up fewer updates than the run file says: in a private run each brings noise. Gives
-    /// their number.
+    /// Checks that the group's minimum number of updates is at least `needed`, and returns the group's size.
+    /// In a private run, each update contributes part of the noise.
     ///
     /// # Errors
-    /// If they would, or the members were not accepted.
+    /// Fails if the minimum is too low or the group was not accepted.
     pub fn check_least(&self, run: &RunId, round: u64, needed: usize) -> Result<usize, SecureFault> {
         let circle = self.circle(run, round)?;
         let least = circle.least();
@@ -171,11 +174,11 @@ impl SecureRounds {
         if is_bound { Ok(()) } else { Err(SecureFault::ReusedNoise { round }) }
     }
 
-    /// Masks for an update, which is named by its digest, of `length` integers. The same update gets the same masks, also
-    /// after a restart, and another one never does.
+    /// Returns the masks for the update with digest `update` and `length` integers. The same update always
+    /// gets the same masks, even after a restart. A different update never does.
     ///
     /// # Errors
-    /// If the update must not leave, or what it depends on cannot be kept.
+    /// Fails if the update must not be sent or the commitment cannot be stored.
     pub fn mask(
         &mut self,
         run: &RunId,
@@ -202,10 +205,10 @@ impl SecureRounds {
         }
     }
 
-    /// Tells the owner if the worker has trained the model of a round before.
+    /// Records a round's model and warns the owner if the worker has trained it before.
     ///
     /// # Errors
-    /// If it cannot be written down.
+    /// Fails if the record cannot be written.
     pub fn note_model(
         &self,
         run: &RunId,
@@ -217,16 +220,16 @@ impl SecureRounds {
                 %run,
                 round,
                 "the model is that of round {at} of `{before}`, which this worker has trained before. After a void round \
-                 that is as it should be; otherwise the difference of both sums may show one worker's update"
+                 this is expected; otherwise the difference between the two sums may reveal one worker's update"
             );
         }
         Ok(())
     }
 
-    /// Votes for the set that is to be summed up.
+    /// Votes for the set of updates to sum.
     ///
     /// # Errors
-    /// If the worker objects, or cannot keep its vote.
+    /// Fails if the worker objects or cannot store its vote.
     pub fn vote(
         &mut self,
         run: &RunId,
@@ -240,10 +243,10 @@ impl SecureRounds {
         }
     }
 
-    /// Gives the shares by which the masks of a set are taken off its sum.
+    /// Returns the secret shares that remove the masks from the agreed sum.
     ///
     /// # Errors
-    /// If the worker objects.
+    /// Fails if the worker objects.
     pub fn reveal(&mut self, run: &RunId, round: u64, opening: Opening) -> Result<Vec<u8>, SecureFault> {
         let circle = self.circle(run, round)?;
         match self.step(run, &circle, Some(Event::Open { round, opening }), None)? {
@@ -252,20 +255,20 @@ impl SecureRounds {
         }
     }
 
-    /// A round was committed: the secret of its upload is not needed any more.
+    /// Erases a round's upload secret after the round is committed.
     ///
     /// # Errors
-    /// If that cannot be written down.
+    /// Fails if the change cannot be written.
     pub fn closed(&mut self, run: &RunId, round: u64) -> Result<(), SecureFault> {
         let Some(mut participant) = self.participant(run)? else { return Ok(()) };
         self.perform(run, participant.handle(Event::RoundClosed { round }), None)?;
         Ok(())
     }
 
-    /// The run has ended: the mask key is erased. What the worker did with it binds it if the run comes back.
+    /// Erases the mask key after a run has ended. The commitments remain, in case the run reappears.
     ///
     /// # Errors
-    /// If the files cannot be erased.
+    /// Fails if the files cannot be erased.
     pub fn over(&mut self, run: &RunId) -> Result<(), SecureFault> {
         self.circles.remove(run);
         let Some(mut participant) = self.participant(run)? else { return Ok(()) };
@@ -273,7 +276,7 @@ impl SecureRounds {
         Ok(())
     }
 
-    /// The last round of a run for which the worker has uploaded or voted.
+    /// Returns the last round of a run in which the worker uploaded or voted.
     pub fn last(&self, run: &RunId) -> Option<u64> {
         self.folder.stored(run).ok()?.record.last()
     }
@@ -283,7 +286,7 @@ impl SecureRounds {
         Ok(circle.cloned().ok_or(Objection::NoCircle { round })?)
     }
 
-    /// The run's participant, as the disk has it; `None` without a mask key.
+    /// Loads a run's protocol participant from disk. Returns `None` if there is no mask key.
     fn participant(&self, run: &RunId) -> Result<Option<Participant>, SecureFault> {
         let Some(mask_key) = self.folder.mask_key(run)? else { return Ok(None) };
         let identity = Identity {
@@ -302,8 +305,8 @@ impl SecureRounds {
         Ok(Some(Participant::new(identity, owner, self.folder.stored(run)?.record)))
     }
 
-    /// Lets the participant meet the circle and then react to an event; the answer is what leaves the worker.
-    /// `update`: digest of the update that a new upload secret is for.
+    /// Gives the participant the masking group and then `event`, and returns the action to send. `update` is
+    /// the digest of the update that a new upload secret is for.
     fn step(
         &self,
         run: &RunId,
@@ -318,7 +321,7 @@ impl SecureRounds {
         self.perform(run, participant.handle(event), update)
     }
 
-    /// Does what is to be done on disk; the answer is what leaves the worker after that.
+    /// Performs the actions that write to disk, and returns the action to send afterwards.
     fn perform(
         &self,
         run: &RunId,
@@ -350,15 +353,15 @@ impl SecureRounds {
         Ok(leaves)
     }
 
-    /// Tells the owner what to do about another key under a remembered name.
+    /// Adds instructions for the owner to an error about a changed key.
     fn explain(&self, circle: &Circle, fault: SecureFault) -> SecureFault {
         let SecureFault::Objection(Objection::OtherKey { worker }) = &fault else { return fault };
         let member = circle.index(worker).map(|index| &circle.members()[index]);
         let Some(shown) = member.map(|member| Fingerprint(member.vouching_key)) else { return fault };
         if let Some(file) = &self.settings.known {
             return SecureFault::OtherKey(format!(
-                "\"{worker}\" shows another key than {} has. If its owner confirms by telephone that it was set up anew, \
-                 as {shown}, correct its line there. Until then no update leaves",
+                "\"{worker}\" shows another key than {} has. If its owner confirms by telephone that its new key \
+                 is {shown}, correct its line there. Until then this worker sends no update",
                 file.display()
             ));
         }

@@ -1,4 +1,4 @@
-//! What a worker's owner demands of secure aggregation, and which runs that admits.
+//! The site owner's secure aggregation settings, and the checks of runs against them.
 
 use crate::ConfigError;
 use masks::{FederationSecret, Fingerprint};
@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Answer of a worker without the section to a secure run.
+/// Refusal that a worker without a `[secure]` section sends to a secure run.
 pub(crate) const NO_SECRET: &str = "the run has [secure], and this worker has no secret to mask its updates with; its owner \
     gets one from the owners of the other workers (one of them calls `starling worker secret`) and writes it as `secret` \
     under [secure] in its configuration";
@@ -20,27 +20,28 @@ pub(crate) const NO_SECRET: &str = "the run has [secure], and this worker has no
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Secure {
-    /// The secret that the workers' owners share, and that the coordinator's operator does not know.
+    /// Secret shared by the workers' owners. The coordinator's operator must not know it.
     pub secret: FederationSecret,
-    /// File with the names and fingerprints of all workers that may be in a round with this one; absent: a key that is
-    /// seen first under a name is remembered.
+    /// File with the names and fingerprints of all workers that may share a round with this one. By default,
+    /// the first key seen under each name is trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<PathBuf>,
-    /// Fewest updates in a sum: two more than the workers that the owner fears.
+    /// Minimum number of updates in a sum. Set it to two more than the number of workers that might collude
+    /// with the coordinator. It must be at least 2 and defaults to 3.
     #[serde(default = "default_least")]
     pub least: usize,
-    /// Whether runs without secure aggregation are declined.
+    /// Declines runs that do not use secure aggregation. Defaults to true.
     #[serde(default = "yes")]
     pub required: bool,
 }
 
 impl Secure {
-    /// A section with the defaults of every optional key.
+    /// Creates the settings with the default value of every optional key.
     pub fn new(secret: FederationSecret) -> Self {
         Self { secret, known: None, least: default_least(), required: true }
     }
 
-    /// Checks what the types cannot say.
+    /// Validates the constraints that the types do not enforce.
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         if self.least >= 2 {
             return Ok(());
@@ -52,11 +53,10 @@ impl Secure {
         })
     }
 
-    /// Keys of the only workers that may be in a round with this one, from the file of its owner; `None`: there is no
-    /// such file.
+    /// Reads the allowed workers' keys from the `known` file. Returns `None` if no file is configured.
     ///
     /// # Errors
-    /// If it cannot be read, or holds something else than names and fingerprints.
+    /// Fails if the file cannot be read or contains anything other than names and fingerprints.
     pub fn read_known(&self) -> Result<Option<BTreeMap<String, Fingerprint>>, ConfigError> {
         let Some(file) = &self.known else { return Ok(None) };
         let read = || -> Result<BTreeMap<String, Fingerprint>, String> {
@@ -77,7 +77,7 @@ fn wrong_file(file: &Path, error: &str) -> ConfigError {
     }
 }
 
-/// Why a worker takes no part in a run, whatever its rounds are like; `Ok` if it does.
+/// Checks a run against the owner's secure aggregation settings, and returns the reason for a refusal.
 pub(crate) fn admit(spec: &RunSpec, secure: Option<&Secure>) -> Result<(), String> {
     match (spec.secure, secure) {
         (Some(_), None) => Err(NO_SECRET.into()),
@@ -91,7 +91,7 @@ pub(crate) fn admit(spec: &RunSpec, secure: Option<&Secure>) -> Result<(), Strin
     }
 }
 
-/// Refuses noise shares of which too few would be left without those of the workers that the owner fears.
+/// Rejects a run that would have too few noise shares after excluding those of possibly colluding workers.
 fn check_shares(spec: &RunSpec, Secure { least, .. }: &Secure) -> Result<(), String> {
     let shares = spec.privacy.as_ref().and_then(PrivacySpec::least_shares).map_or(0, NonZeroU64::get);
     let updates = spec.least_updates();
@@ -106,14 +106,14 @@ fn check_shares(spec: &RunSpec, Secure { least, .. }: &Secure) -> Result<(), Str
     ))
 }
 
-/// Why a worker scores no model for a run; `Ok` if it does. A crafted model would be a question about its data, which no
-/// mask hides.
+/// Checks whether the worker may evaluate a model for a run. Secure runs may not, because a crafted model
+/// could query the data and scores are not masked.
 pub(crate) fn admit_evaluation(spec: &RunSpec, secure: Option<&Secure>) -> Result<(), String> {
     admit(spec, secure)?;
     if spec.secure.is_none() {
         return Ok(());
     }
-    Err("scores are told one by one, and the run has [secure]: a worker evaluates no model for it".into())
+    Err("the run has [secure], so this worker evaluates no model for it: its scores would be revealed individually".into())
 }
 
 fn default_least() -> usize {

@@ -1,5 +1,5 @@
-//! Workers on their disks against a coordinator that asks for more than it may have. Each rule closes a way to a single
-//! update.
+//! Tests workers with real state directories against a malicious coordinator. Each tested rule prevents one
+//! way to expose an individual update.
 
 use super::*;
 use masks::{
@@ -69,7 +69,7 @@ fn circle_of(round: u64, workers: &[Worker], task: Digest) -> Circle {
     Circle::new(terms, members.collect()).unwrap()
 }
 
-/// Everybody accepts the members of a round.
+/// Has every worker accept the masking group of a round.
 fn meet(round: u64, workers: &mut [Worker]) -> Circle {
     let circle = circle_of(round, workers, TASK);
     for worker in workers {
@@ -192,7 +192,7 @@ fn nothing_leaves_that_is_not_on_the_disk() {
     let mut workers = workers();
     meet(4, &mut workers);
     let record = workers[0].dir.path().join("secure/heart-1.record");
-    // In the place of the record, nothing can be written there, whoever runs the test.
+    // A directory in place of the record makes the write fail, even for root.
     fs::remove_file(&record).unwrap();
     fs::create_dir(&record).unwrap();
     assert!(matches!(workers[0].mask(4, UPDATE), Err(SecureFault::Disk(_))));

@@ -1,17 +1,17 @@
-//! Waits before another try: exponential with full jitter, so that a fleet that lost its
-//! coordinator does not come back in step (Brooker, "Exponential Backoff and Jitter", AWS, 2015).
+//! Exponential backoff with full jitter, so that workers that lost their coordinator do not all reconnect at
+//! once (Brooker, "Exponential Backoff and Jitter", AWS, 2015).
 
 use algorithms::seed;
 use std::time::Duration;
 
-/// Ceiling of the first wait.
+/// Maximum delay before the first retry.
 const BASE: Duration = Duration::from_millis(200);
-/// Ceiling of every later wait: a coordinator that restarts finds its fleet again within this time.
+/// Maximum delay before any retry. Workers reconnect to a restarted coordinator within this time.
 pub const CAP: Duration = Duration::from_secs(10);
 
-/// The wait before try number `attempt` + 1: uniform in `(0, min(CAP, BASE · 2^attempt)]`.
+/// Returns the delay before attempt `attempt` + 1, uniform in `(0, min(CAP, BASE · 2^attempt)]`.
 ///
-/// `draw` makes waits with the same `attempt` differ.
+/// `draw` varies the delay between calls with the same `attempt`.
 pub fn delay(key: u64, draw: u64, attempt: u32) -> Duration {
     let ceiling = BASE.saturating_mul(1 << attempt.min(16)).min(CAP);
     let share = 1.0 - seed::unit(seed::derive(key, "backoff", &[draw]));

@@ -1,8 +1,9 @@
-//! One connection to the coordinator: opened, greeted, kept alive, given up, opened again.
+//! State machine for the connection to the coordinator: connect, handshake, heartbeats, timeout and
+//! reconnect.
 //!
-//! A peer that says nothing is dead after a while whatever TCP believes; a connection that died
-//! young does not reset the backoff, or a coordinator that fails on the first message would be
-//! called in a tight loop.
+//! A silent coordinator counts as dead after a timeout, regardless of the TCP state. A short-lived session
+//! does not reset the backoff. Otherwise a coordinator that fails on the first message would be retried in a
+//! tight loop.
 
 use super::{Action, Incompatible, Level, Time, backoff};
 use crate::message::{Command, Say};
@@ -10,11 +11,11 @@ use algorithms::seed;
 use proto::{PROTOCOL_OLDEST, PROTOCOL_VERSION, limits, names::WorkerName, v1::ErrorCode};
 use std::time::Duration;
 
-/// Opening a connection may take so long.
+/// Timeout for opening a connection.
 const OPEN: Duration = Duration::from_secs(5);
-/// The answer to Hello may take so long: a coordinator that has just restarted reads its store first.
+/// Timeout for the reply to Hello. A restarted coordinator must first read its store.
 const GREET: Duration = Duration::from_secs(10);
-/// A session that lived so long was a good one: the next failure starts a new series of waits.
+/// Session duration after which the backoff is reset.
 const GOOD: Duration = Duration::from_secs(10);
 
 /// Purpose of a timer.
@@ -22,7 +23,7 @@ const GOOD: Duration = Duration::from_secs(10);
 pub enum Timer {
     /// Try to connect again.
     Retry,
-    /// Opening or greeting took too long.
+    /// Connecting or the handshake timed out.
     Deadline,
     /// A heartbeat is due.
     Heartbeat,
@@ -30,7 +31,7 @@ pub enum Timer {
     Silence,
 }
 
-/// Names one armed timer; worthless after the next change of state.
+/// Identifies an armed timer. It becomes stale at the next state change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Token {
     generation: u64,
@@ -46,14 +47,14 @@ enum State {
     Stopped,
 }
 
-/// The connection's part of the machine.
+/// The connection half of the session state machine.
 #[derive(Debug)]
 pub(super) struct Link {
     state: State,
     generation: u64,
-    /// Failures since the last good session.
+    /// Number of failures since the last stable session.
     attempt: u32,
-    /// Waits drawn in all.
+    /// Total number of backoff delays sampled.
     draws: u64,
     key: u64,
 }
@@ -109,7 +110,7 @@ impl Link {
         }
     }
 
-    /// Handles what concerns the connection; returns what is for the scheduler.
+    /// Handles connection-level messages and returns the others for the scheduler.
     pub(super) fn received(&mut self, command: Command, now: Time, out: &mut Vec<Action>) -> Option<Command> {
         match (&mut self.state, command) {
             (State::Greeting, Command::Welcome { version, heartbeat, silence }) => {
@@ -121,7 +122,7 @@ impl Link {
                 None
             }
             (State::Greeting, _) => {
-                self.lost("the coordinator spoke before it answered the greeting", now, out);
+                self.lost("the coordinator sent a message before completing the handshake", now, out);
                 None
             }
             (State::Connected { heard, .. }, command) => {
@@ -132,7 +133,7 @@ impl Link {
         }
     }
 
-    /// The connection is gone, or is given up: wait, then try again.
+    /// Drops a lost or timed-out connection and schedules a reconnect.
     pub(super) fn lost(&mut self, why: &str, now: Time, out: &mut Vec<Action>) {
         match self.state {
             State::Disconnected | State::Stopped => return,
@@ -183,8 +184,8 @@ impl Link {
 
     fn refused(&mut self, code: ErrorCode, detail: &str, now: Time, out: &mut Vec<Action>) {
         let why = format!("refused ({}): {detail}", code.label());
-        // A name in use is most often our own, from a connection whose death was not noticed yet; a
-        // coordinator that drains comes back. Only an incompatible program stays incompatible.
+        // Only incompatibility is permanent. A name in use usually belongs to this worker's previous
+        // connection, and a draining coordinator will return.
         if code == ErrorCode::Incompatible {
             return self.end(Err(Incompatible(why)), out);
         }
@@ -213,8 +214,8 @@ fn late(what: &str, after: Duration) -> String {
     format!("no {what} within {:.1} s", after.as_secs_f64())
 }
 
-/// The coordinator's periods within sane bounds, ours where it says nothing: a period of zero would
-/// be a busy loop, a silence shorter than two heartbeats would never hold.
+/// Clamps the coordinator's heartbeat and silence periods, using defaults for unspecified ones. A zero period
+/// would cause a busy loop, and a silence limit below two heartbeats would cause false timeouts.
 fn periods(heartbeat: Duration, silence: Duration) -> (Duration, Duration) {
     let or = |given: Duration, default| if given.is_zero() { default } else { given };
     let heartbeat = or(heartbeat, limits::HEARTBEAT).clamp(Duration::from_millis(10), Duration::from_mins(1));

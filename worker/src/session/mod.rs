@@ -1,8 +1,9 @@
-//! The session machine: when to connect, whom to believe alive, what to work on.
+//! The session state machine, which decides when to connect, when the coordinator counts as dead, and which
+//! job to run.
 //!
-//! Pure: events and the time come in, actions go out; no socket, no clock, no thread. [`Link`] keeps
-//! one connection alive, [`Scheduler`] decides what the worker works on; they share nothing, so that a
-//! lost connection never touches work in progress: training goes on, the upload waits.
+//! It is pure: it takes events and the time and returns actions, without sockets, clocks or threads. [`Link`]
+//! manages the connection and [`Scheduler`] manages the jobs. They share no state, so a lost connection never
+//! affects a running job. Training continues and the upload waits.
 
 pub mod backoff;
 mod link;
@@ -25,70 +26,70 @@ use scheduler::Scheduler;
 pub use scheduler::{JobId, Work};
 use std::time::Duration;
 
-/// Time since the process started, on a clock that never goes back.
+/// Monotonic time since the process started.
 pub type Time = Duration;
 
-/// Event that the driver tells of.
+/// An input from the driver to the state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
     /// The worker starts.
     Start,
-    /// The connection is open, nothing was said.
+    /// The connection is open and the handshake has not started.
     Opened,
-    /// A message of the coordinator.
+    /// A message arrived from the coordinator.
     Received(Command),
     /// The connection failed or ended.
     Lost(String),
-    /// A timer fired; an outdated one is ignored.
+    /// A timer fired. Stale tokens are ignored.
     Fired(Token),
-    /// A job ended, in whatever way.
+    /// A job ended, whether or not it succeeded.
     Ended(JobId),
-    /// An offer has its answer, or the owner's decision has changed it.
+    /// The answer to an offer is ready, or the owner's decision has changed it.
     Answered(OfferAnswer),
-    /// The owner has refused a run: training for it stops.
+    /// The owner has refused a run, so its training must stop.
     Withdrawn(RunId),
-    /// The worker is told to stop.
+    /// The worker was asked to stop.
     Stop,
 }
 
-/// Order to the driver.
+/// An instruction from the state machine to the driver.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Open a connection; answer with `Opened` or `Lost`.
+    /// Open a connection, then report `Opened` or `Lost`.
     Connect,
-    /// Say this on the connection.
+    /// Send this message on the connection.
     Send(Say),
-    /// Fire this token at that time.
+    /// Set a timer.
     Arm {
-        /// Token to be given back.
+        /// Token to report when the timer fires.
         token: Token,
         /// Time at which it fires.
         at: Time,
     },
     /// The session is up: transfers may start.
     Up,
-    /// Drop the connection, if there is one; no event of it may arrive any more.
+    /// Drop the connection, if there is one. No further events from it may be delivered.
     Disconnect,
-    /// Begin a job; `Ended` follows. One at a time.
+    /// Start a job and report `Ended` afterwards. Only one job runs at a time.
     Begin(JobId, Work),
-    /// Cancel the running job; `Ended` follows nevertheless.
+    /// Cancel the running job. `Ended` must still be reported.
     Cancel(JobId),
-    /// Do this for secure aggregation, beside the running job.
+    /// Perform secure aggregation work, concurrently with the running job.
     Secure(SecureWork),
-    /// Do this for the owner's consent to runs, concurrently with the running job.
+    /// Perform consent work, concurrently with the running job.
     Consent(ConsentWork),
-    /// Tell the worker's operator.
+    /// Write a message to the worker's log.
     Log(Level, String),
-    /// Nothing is left to do; an error says why trying again is useless.
+    /// Stop the worker. An error explains why reconnecting would not help.
     Exit(Result<(), Incompatible>),
 }
 
 /// Work for the owner's consent to runs, in order of arrival.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ConsentWork {
-    /// A session has begun, in which the coordinator repeats its offers.
+    /// A new session has started, in which the coordinator repeats its offers.
     Connected,
-    /// Answer an offer; `Answered` follows.
+    /// Answer an offer, then report `Answered`.
     Offered(Box<RunOffer>),
     /// The run has ended, so its request is no longer shown to the owner.
     Ended(RunId),
@@ -97,23 +98,23 @@ pub enum ConsentWork {
 /// Work for secure aggregation, in order of arrival.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SecureWork {
-    /// A round is assigned, whose members are told next: those that were refused before count no more.
+    /// A round was assigned and its masking group will follow, so clear any earlier rejection.
     Assigned {
-        /// The run.
+        /// Run id.
         run: RunId,
     },
-    /// Take a step that the coordinator asks for.
+    /// Perform a step that the coordinator requested.
     Step(SecureRequest),
     /// A round was committed.
     Closed {
-        /// The run.
+        /// Run id.
         run: RunId,
-        /// The round.
+        /// Round number.
         round: u64,
     },
-    /// The run has ended, however: its keys are erased.
+    /// The run has ended for any reason, so erase its keys.
     Over {
-        /// The run.
+        /// Run id.
         run: RunId,
     },
 }
@@ -123,16 +124,16 @@ pub enum SecureWork {
 #[error("{0}")]
 pub struct Incompatible(pub String);
 
-/// Urgency with which the operator should read it.
+/// Severity of a log message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Level {
-    /// Business as usual.
+    /// Normal operation.
     Info,
-    /// Something is wrong, but the worker goes on.
+    /// A problem that the worker can recover from.
     Warn,
 }
 
-/// The machine.
+/// The worker's session state machine.
 #[derive(Debug)]
 pub struct Session {
     link: Link,
@@ -143,7 +144,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Makes the session of a worker; its name seeds the jitter.
+    /// Creates a worker's session. The name seeds the backoff jitter.
     pub fn new(name: &WorkerName) -> Self {
         Self {
             link: Link::new(name),
@@ -154,30 +155,30 @@ impl Session {
         }
     }
 
-    /// Stops by itself when every run that gave it work is over.
+    /// Sets whether the session stops once every run that assigned it work has ended.
     #[must_use]
     pub fn until_done(self, until_done: bool) -> Self {
         Self { until_done, ..self }
     }
 
-    /// Takes part in secure aggregation, for which the worker's owner has a secret.
+    /// Sets whether the worker supports secure aggregation, which requires the federation secret.
     #[must_use]
     pub fn masking(self, masks: bool) -> Self {
         Self { masks, ..self }
     }
 
-    /// Answers offers of runs, because the worker's owner requires approval or a signature.
+    /// Sets whether the worker answers run offers, because its owner requires approval or a signature.
     #[must_use]
     pub fn requiring_consent(self, needs_consent: bool) -> Self {
         Self { needs_consent, ..self }
     }
 
-    /// Whether the coordinator has welcomed the worker and was not lost since.
+    /// Returns whether the handshake has completed and the connection is still up.
     pub fn is_connected(&self) -> bool {
         self.link.is_connected()
     }
 
-    /// Reacts to an event; `now` never goes back.
+    /// Handles an event and returns the resulting actions. `now` must never decrease.
     pub fn handle(&mut self, event: Event, now: Time) -> Vec<Action> {
         let mut out = Vec::new();
         match event {
@@ -188,7 +189,10 @@ impl Session {
             Event::Ended(id) => {
                 self.scheduler.ended(id, &mut out);
                 if self.until_done && self.scheduler.is_done() {
-                    out.push(Action::Log(Level::Info, "every run that gave work is over: leaving".into()));
+                    out.push(Action::Log(
+                        Level::Info,
+                        "all of this worker's runs have ended; exiting".into(),
+                    ));
                     self.link.stop(&mut out);
                 }
             }
@@ -200,7 +204,7 @@ impl Session {
                     out.push(Action::Consent(ConsentWork::Connected));
                 }
             }
-            // Without a session the answer is not needed: the next one repeats the offer.
+            // Drop the answer if there is no session, because the next session repeats the offer.
             Event::Answered(answer) => {
                 out.extend(self.is_connected().then_some(Action::Send(Say::Answer(answer))));
             }
@@ -233,7 +237,7 @@ impl Session {
             Command::Closed { run, round, included } => self.scheduler.closed(run, round, included, out),
             Command::Abandon { run, round, reason } => self.scheduler.abandon(&run, round, reason, out),
             Command::Notice(text) => {
-                out.push(Action::Log(Level::Warn, format!("notice of the coordinator: {text}")));
+                out.push(Action::Log(Level::Warn, format!("notice from the coordinator: {text}")));
             }
             Command::Unusable { run, round, detail } => {
                 let text = format!("declined round {round} of {run}: {detail}");
@@ -267,8 +271,8 @@ fn consent_work(order: &Command) -> Option<ConsentWork> {
     }
 }
 
-/// What an order means for secure aggregation. Keys go with every end of a run; a failed one may be looked at, but
-/// nobody goes on with it.
+/// Returns the secure aggregation work that a command implies. Keys are erased whenever a run ends, including
+/// by failure.
 fn secure_work(order: &Command) -> Option<SecureWork> {
     match order {
         Command::Assign(assignment) if assignment.spec.secure.is_some() => {

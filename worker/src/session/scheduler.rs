@@ -1,56 +1,57 @@
-//! Jobs of the worker: one at a time, in order of arrival, a newer order of a run in the
-//! place of an older one.
+//! Schedules the worker's jobs one at a time, in order of arrival. A newer assignment replaces an older one
+//! of the same run.
 //!
-//! An order that repeats the running job changes nothing: after a reconnect the coordinator assigns
-//! again what it has not received, and training twice for one round would waste the time that the
-//! round still has. A job that waits for the connection goes on by itself.
+//! An assignment that repeats the running job is ignored. After a reconnect the coordinator reassigns rounds
+//! without an update, and training again would waste the round's remaining time. A job that is waiting for
+//! the connection resumes by itself.
 
 use super::{Action, Level};
 use crate::message::{Assignment, Evaluation, Opening};
 use proto::{names::RunId, v1::AbandonReason};
 use std::collections::{BTreeSet, VecDeque};
 
-/// Finished runs that are remembered, in case an evaluation follows.
+/// Number of finished runs to remember, in case an evaluation follows.
 const FINISHED_MAX: usize = 256;
 
-/// Counts jobs, for telling the end of one from the end of another.
+/// Sequence number that identifies a job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobId(pub u64);
 
-/// One job.
+/// The work that one job performs.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Work {
-    /// Settle client state, train unless an upload is pending, upload.
+    /// Reconcile the client state, train unless an upload is pending, and upload.
     Train(Assignment),
     /// Evaluate and report.
     Evaluate(Evaluation),
-    /// Make the run's model and upload its first weights.
+    /// Send the run's initial weights or a description of the data.
     Open(Opening),
-    /// Keep or drop pending state.
+    /// Commit or discard the pending client state after a round.
     Settle {
-        /// The run.
+        /// Run id.
         run: RunId,
         /// The committed round.
         round: u64,
-        /// Whether this worker's update was counted.
+        /// Whether this worker's update was aggregated.
         included: bool,
     },
     /// The run has failed and may be resumed: cached data are dropped, and client state is kept.
     Release {
-        /// The run.
+        /// Run id.
         run: RunId,
     },
-    /// The run is over.
+    /// Drop the cached data and client state of a run that has ended.
     Forget {
-        /// The run.
+        /// Run id.
         run: RunId,
-        /// Whether it may be extended: then its state is put aside instead of dropped.
+        /// Whether the run finished normally. It may then be extended, so its state is archived instead of
+        /// deleted.
         finished: bool,
     },
 }
 
 impl Work {
-    /// The round if this is training for `run`.
+    /// Returns the round if this is a training job of the run `of`.
     fn training(&self, of: &RunId) -> Option<u64> {
         match self {
             Self::Train(Assignment { run, round, .. }) if run == of => Some(*round),
@@ -74,22 +75,22 @@ struct Current {
     cancelled: bool,
 }
 
-/// The jobs' part of the machine.
+/// The job half of the session state machine.
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
     issued: u64,
     current: Option<Current>,
     queue: VecDeque<Work>,
-    /// Runs that gave work and are not over.
+    /// Active runs that have assigned work to this worker.
     runs: BTreeSet<RunId>,
-    /// Whether a run was over.
+    /// Whether any of those runs has ended.
     any_over: bool,
     /// The runs that finished last and were not extended, oldest first.
     finished: VecDeque<RunId>,
 }
 
 impl Scheduler {
-    /// Whether every run that gave work is over, and at least one was.
+    /// Returns whether at least one run has assigned work and all such runs have ended.
     pub(super) fn is_done(&self) -> bool {
         self.any_over && self.runs.is_empty() && self.current.is_none()
     }
@@ -136,7 +137,7 @@ impl Scheduler {
 
     pub(super) fn abandon(&mut self, run: &RunId, round: u64, reason: AbandonReason, out: &mut Vec<Action>) {
         let why = reason.label();
-        out.push(Action::Log(Level::Info, format!("run {run}: told to stop round {round}: {why}")));
+        out.push(Action::Log(Level::Info, format!("run {run}: stopping round {round}: {why}")));
         // A finished run may still be evaluated.
         let cancelled = reason == AbandonReason::Cancelled;
         let over = cancelled || reason == AbandonReason::Finished;
@@ -169,7 +170,7 @@ impl Scheduler {
         self.drop_work(out, |_| true);
     }
 
-    /// Notes that a run gives work, which a finished one does again when it is extended.
+    /// Marks a run as active. This includes a finished run that was extended.
     fn activate(&mut self, run: &RunId) {
         self.runs.insert(run.clone());
         self.finished.retain(|finished| finished != run);

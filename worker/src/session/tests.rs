@@ -1,4 +1,4 @@
-//! The session machine in virtual time: table tests of what goes in and what comes out.
+//! Tests the session state machine's events and actions in virtual time.
 
 use super::*;
 use crate::message::{Assignment, Evaluation, Wanted};
@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, sync::Arc};
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const SILENCE: Duration = Duration::from_secs(4);
 
-/// The machine with a clock that jumps from timer to timer.
+/// The state machine with a virtual clock that jumps from timer to timer.
 struct Bed {
     session: Session,
     now: Time,
@@ -65,7 +65,7 @@ impl Bed {
         bed
     }
 
-    /// Time until the machine connects again.
+    /// Returns the time until the next connection attempt.
     fn wait(&mut self) -> Duration {
         let from = self.now;
         for _ in 0..100 {
@@ -171,7 +171,7 @@ fn failures_back_off_to_ten_seconds_and_a_good_session_starts_over() {
             bed.pass(connected + Duration::from_secs(second));
             bed.command(Command::Heartbeat);
         }
-        // Ten losses in a row: without a good session some wait is long.
+        // After ten consecutive losses without a stable session, at least one delay is long.
         let mut longest = Duration::ZERO;
         for _ in 0..if fresh { 1 } else { 10 } {
             bed.event(Event::Lost("gone".into()));
@@ -249,7 +249,7 @@ fn stop_cancels_disconnects_and_ends() {
     assert_eq!(bed.event(Event::Stop), []);
 }
 
-// === what the worker works on ===
+// Job scheduling.
 
 fn run(name: &str) -> RunId {
     name.parse().unwrap()
@@ -296,7 +296,7 @@ fn begins(id: u64, work: Work) -> Action {
     Action::Begin(JobId(id), work)
 }
 
-/// Actions without the log.
+/// Removes the log actions.
 fn acts(actions: Vec<Action>) -> Vec<Action> {
     actions.into_iter().filter(|action| !matches!(action, Action::Log(..))).collect()
 }

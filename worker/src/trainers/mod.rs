@@ -1,7 +1,7 @@
-//! All that a worker can train: built-in models, and those of its owner.
+//! Dispatches jobs to the trainer for built-in models or to a custom model's trainer.
 //!
-//! The trainers hold data for the runs that they serve. A worker does not always learn that a run has ended, so a thread
-//! releases the runs that have given no job for a long time.
+//! The trainers hold data for the runs that they serve. A worker does not always learn that a run has ended,
+//! so a background thread releases runs that have been idle for a long time.
 
 use crate::{Config, WorkerError, first_weights::begin_with, memory::limit_bytes, peer, provider};
 use algorithms::evaluation::Details;
@@ -24,19 +24,20 @@ use training::{
     objective::{Objective, ObjectiveTrainer, Process},
 };
 
-/// Offers a model to every run that asks for one of somebody's own.
+/// Model name that matches every run with a custom model.
 const ANY: &str = "*";
 /// Time without a job after which a run of a built-in model is released.
 const BUILT_IN_IDLE: Duration = Duration::from_mins(15);
-/// The same for a custom model. Its process may hold optimizer state, which a slow round must not cost it.
+/// Idle time for a custom model. It is longer because the process may hold optimiser state, which a slow
+/// round must not discard.
 const CUSTOM_IDLE: Duration = Duration::from_hours(24);
-/// Time between two searches for idle runs.
+/// Interval between checks for idle runs.
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Chooses the trainer by the run's model.
+/// A trainer that forwards each call to the trainer for the run's model.
 pub struct Trainers {
     pool: Arc<Mutex<TrainerPool>>,
-    /// First values of a model that a peer opens.
+    /// Initial weights that replace those of a peer's model.
     first: Option<FirstModel>,
     /// The thread that releases idle runs, which ends when the sender is dropped. The first job starts it.
     sweeper: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
@@ -52,7 +53,7 @@ impl std::fmt::Debug for Trainers {
 struct TrainerPool {
     engine: EngineTrainer,
     custom: BTreeMap<String, ObjectiveTrainer<Process>>,
-    /// Bytes that a job may need.
+    /// Memory limit for a job in bytes.
     memory_limit: u64,
     runs: BTreeMap<String, ActiveRun>,
     /// Id and custom model of the run whose job was announced last.
@@ -60,13 +61,13 @@ struct TrainerPool {
 }
 
 struct ActiveRun {
-    /// Key of its custom model; `None` for a built-in one.
+    /// Key of the run's custom model, or `None` for a built-in model.
     model: Option<String>,
     last_used: Instant,
 }
 
 impl TrainerPool {
-    /// Key of the custom model that trains the run; `None` for a built-in one.
+    /// Returns the key of the run's custom model, or `None` for a built-in model.
     fn custom_key(&self, spec: &RunSpec) -> Result<Option<String>, TrainError> {
         let Some(model) = spec.external() else { return Ok(None) };
         let key = [model.name.as_str(), ANY].into_iter().find(|key| self.custom.contains_key(*key));
@@ -87,7 +88,8 @@ impl TrainerPool {
         let key = self.custom_key(spec)?;
         if let Some(custom) = key.as_ref().and_then(|key| self.custom.get_mut(key)) {
             memory::check_run(spec, self.memory_limit)?;
-            // The worker cannot know which files or databases the process has read, even at its start.
+            // Restart the process for a new run, because the worker cannot know what data it has already
+            // loaded.
             if !self.runs.contains_key(run) {
                 custom.objective().stop();
             }
@@ -97,7 +99,7 @@ impl TrainerPool {
         self.trainer(key.as_deref()).begin_job(run, spec)
     }
 
-    /// Notes that the run of the present job is in use.
+    /// Marks the current job's run as recently used.
     fn touch(&mut self) {
         if let Some((run, model)) = self.current.clone() {
             self.runs.insert(run, ActiveRun { model, last_used: Instant::now() });
@@ -146,20 +148,21 @@ fn lock(pool: &Mutex<TrainerPool>) -> MutexGuard<'_, TrainerPool> {
     pool.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Process that has started this worker and answers for a model.
+/// A parent process that started this worker and serves a custom model.
 #[derive(Debug)]
 pub struct Parent {
-    /// Name of the model in run files; absent: whatever name a run uses.
+    /// Name of the model in run files. `None` matches any name.
     pub model: Option<String>,
-    /// Socket to it.
+    /// Socket connected to the parent process.
     pub line: UnixStream,
 }
 
 impl Trainers {
-    /// Starts the processes of `[model]`, so that a model that cannot work is noticed at once. Blocks meanwhile.
+    /// Starts the processes in `[model]` and waits for their handshakes, so that a broken model is noticed
+    /// immediately.
     ///
     /// # Errors
-    /// Names the model and what is wrong with it.
+    /// Names the model and its problem.
     pub fn start(config: &Config, parent: Option<Parent>) -> Result<Self, WorkerError> {
         let memory_limit = limit_bytes(&config.effective_policy().memory).map_err(WorkerError::Model)?;
         let mut custom = BTreeMap::new();
@@ -184,11 +187,11 @@ impl Trainers {
         Ok(Self { pool: Arc::new(Mutex::new(pool)), first: None, sweeper: None })
     }
 
-    /// Starts as [`Self::start`] does, for a peer of a decentralised run. With `first`, its model begins with these
-    /// values.
+    /// Starts the trainers like [`Self::start`], for a peer in a decentralised run. `first` overrides the
+    /// model's initial weights.
     ///
     /// # Errors
-    /// Fails as [`Self::start`] does.
+    /// Same as [`Self::start`].
     pub fn for_peer(
         config: &peer::Config,
         parent: Option<Parent>,
@@ -199,7 +202,7 @@ impl Trainers {
         Ok(trainers)
     }
 
-    /// Calls the trainer of a run.
+    /// Calls `call` with the trainer for a run.
     fn with<T>(
         &self,
         spec: &RunSpec,
@@ -228,7 +231,7 @@ impl Trainers {
 }
 
 impl Drop for Trainers {
-    /// Waits for the thread, so that the models' processes end with this value.
+    /// Joins the thread, so that the models' processes stop when this value is dropped.
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.sweeper.take() {
             drop(stop);

@@ -1,4 +1,4 @@
-//! The lifetime of a custom model's process, and the release of idle runs.
+//! Tests the lifetime of a custom model's process and the release of idle runs.
 
 use super::*;
 use crate::policy::Policy;

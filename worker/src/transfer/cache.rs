@@ -1,5 +1,4 @@
-//! Vectors that the worker holds, by what they contain: a vector that the last order of a run named is
-//! not fetched again.
+//! Caches downloaded vectors by digest, so that a vector that a run still needs is not downloaded again.
 
 use algorithms::Vector;
 use proto::{digest::Digest, names::RunId};
@@ -8,46 +7,46 @@ use std::{
     sync::Arc,
 };
 
-/// Vectors by digest, kept as long as the last order of some run names them.
+/// Vectors by digest, kept while the latest assignment of any run refers to them.
 #[derive(Debug, Default)]
 pub struct Cache {
     vectors: BTreeMap<Digest, Vector>,
     named: BTreeMap<RunId, BTreeSet<Digest>>,
-    /// The memory of the last vector that was dropped: its successor is received into it.
+    /// Allocation of the last dropped vector, reused for the next download.
     spare: Vec<f32>,
 }
 
 impl Cache {
-    /// The vector, if it is held.
+    /// Returns the vector if it is cached.
     pub fn get(&self, digest: &Digest) -> Option<Vector> {
         self.vectors.get(digest).cloned()
     }
 
-    /// Names what `run` needs now and drops what no run needs any more, before anything is fetched:
-    /// the old model and the new one need not be in memory together.
+    /// Sets the vectors that `run` needs and drops those that no run needs. Call this before downloading, so
+    /// that the old and new models are not in memory together.
     pub fn keep(&mut self, run: &RunId, digests: impl IntoIterator<Item = Digest>) {
         self.named.insert(run.clone(), digests.into_iter().collect());
         self.sweep();
     }
 
-    /// Names one vector more that `run` needs.
+    /// Adds one vector to those that `run` needs.
     pub fn keep_also(&mut self, run: &RunId, digest: Digest) {
         self.named.entry(run.clone()).or_default().insert(digest);
     }
 
-    /// Adds a vector that some run has named.
+    /// Caches a vector that a run needs.
     pub fn insert(&mut self, digest: Digest, vector: Vector) {
         self.vectors.insert(digest, vector);
     }
 
-    /// Memory for a vector of that length, with any content.
+    /// Returns a buffer of `length` elements with unspecified content.
     pub fn room(&mut self, length: usize) -> Vec<f32> {
         let mut room = std::mem::take(&mut self.spare);
         room.resize(length, 0.0);
         room
     }
 
-    /// The run needs nothing any more.
+    /// Drops the vectors that only `run` needed.
     pub fn forget(&mut self, run: &RunId) {
         self.named.remove(run);
         self.sweep();

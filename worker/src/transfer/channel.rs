@@ -1,4 +1,4 @@
-//! Use of a connection to the coordinator: the one place that knows HTTP/2 settings and paths.
+//! gRPC clients for the coordinator, with their HTTP/2 settings and method paths.
 
 use crate::{
     ConfigError,
@@ -34,11 +34,11 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// A client for the session: messages that must never wait behind vectors. Opens the connection, and sets `is_arriving`
-/// whenever a part of a message has come.
+/// Opens the session's own connection, so that its messages never wait behind vectors. Sets `is_arriving`
+/// whenever part of a message arrives.
 ///
 /// # Errors
-/// Explains the failure; whoever calls tries again.
+/// Describes why the connection failed. The caller retries.
 pub(crate) async fn session(
     route: &Route,
     is_arriving: Arc<AtomicBool>,
@@ -50,8 +50,8 @@ pub(crate) async fn session(
         .max_encoding_message_size(MESSAGE_BYTES))
 }
 
-/// A connection that tells of each frame that arrives. The members of a large secure round are a message of a megabyte,
-/// in which a slow line carries no heartbeat for longer than a coordinator may be silent.
+/// A channel that signals each incoming frame. A large masking group is a message of a megabyte, which on a
+/// slow link can delay heartbeats beyond the silence timeout.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionChannel {
     channel: Channel,
@@ -74,7 +74,7 @@ impl Service<http::Request<Body>> for SessionChannel {
     }
 }
 
-/// The same body, which sets `is_arriving` at each of its frames.
+/// Wraps a body so that each frame sets `is_arriving`.
 fn telling(body: Body, is_arriving: Arc<AtomicBool>) -> Body {
     Body::new(body.map_frame(move |frame| {
         is_arriving.store(true, Ordering::Relaxed);
@@ -82,10 +82,10 @@ fn telling(body: Body, is_arriving: Arc<AtomicBool>) -> Body {
     }))
 }
 
-/// A client for vectors: large windows. The connection is opened by its first call.
+/// Creates the client for vector transfers, with large flow-control windows. It connects on its first call.
 ///
 /// # Errors
-/// If the address is no address.
+/// Fails if the address is invalid.
 pub(crate) fn vectors(route: &Route) -> Result<Vectors, ConfigError> {
     let endpoint = route
         .endpoint()?
@@ -96,7 +96,7 @@ pub(crate) fn vectors(route: &Route) -> Result<Vectors, ConfigError> {
     Ok(Vectors { channel, frames: Arc::default() })
 }
 
-/// The calls that move vectors, without a general codec's copies (`proto::messages`).
+/// Client for vector transfers, which avoids the copies of a generic codec (`proto::messages`).
 #[derive(Debug, Clone)]
 pub struct Vectors {
     channel: PacedChannel,
@@ -104,24 +104,24 @@ pub struct Vectors {
 }
 
 impl Vectors {
-    /// Number of frames of vectors that have arrived.
+    /// Returns the number of vector frames received so far.
     pub(crate) fn frames(&self) -> u64 {
         self.frames.load(Ordering::Relaxed)
     }
 
-    /// Asks for a vector.
+    /// Starts downloading a vector.
     ///
     /// # Errors
-    /// Fails as the coordinator says, or the connection.
+    /// Returns the coordinator's error or a connection error.
     pub(crate) async fn fetch(&mut self, request: FetchRequest) -> Result<Messages<Chunk>, Status> {
         let response = self.call("/starling.v1.Fleet/Fetch", stream::iter([request])).await?;
         Ok(Messages::of_response(response.into_body(), MESSAGE_BYTES).counting(Arc::clone(&self.frames)))
     }
 
-    /// Offers an update.
+    /// Starts uploading an update.
     ///
     /// # Errors
-    /// Fails as the coordinator says, or the connection.
+    /// Returns the coordinator's error or a connection error.
     pub(crate) async fn upload(
         &mut self,
         requests: impl Stream<Item = UploadRequest> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Fetching a vector: what has arrived stays, the next try asks for the rest.
+//! Resumable vector downloads.
 
 use super::{Broken, Line, Live, Patience, TransferError};
 use algorithms::seed;
@@ -6,14 +6,15 @@ use proto::{chunk::Assembler, digest::Digest, limits::STALL, v1::FetchRequest};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// A whole vector whose digest was wrong is fetched again so often: every chunk was right, so the
-/// fault is the sender's.
+/// Maximum number of complete downloads of a vector whose digest is wrong. Each chunk passed its checksum, so
+/// the fault is the sender's.
 const WHOLE_TRIES: u32 = 3;
 
-/// Fetches a vector of a run by its digest into `room`, whose length it must have, reporting bytes received.
+/// Downloads a run's vector by digest into `room`, which must have the vector's length. Calls `report` with
+/// the bytes received.
 ///
 /// # Errors
-/// If the coordinator does not have it or sends another vector.
+/// Fails if the coordinator does not have the vector or sends a different one.
 pub async fn fetch(
     line: &mut Line,
     run: &str,
@@ -41,13 +42,13 @@ pub async fn fetch(
                     if damaged == WHOLE_TRIES {
                         return Err(TransferError::Damaged(format!("vector {digest}: {error}")));
                     }
-                    tracing::warn!(%digest, %error, "fetched another vector than was announced, fetching again");
+                    tracing::warn!(%digest, %error, "the downloaded vector does not match its digest; fetching it again");
                     assembler = Assembler::new(length, digest);
                 }
             },
             Err(Broken::Refused(why)) => return Err(TransferError::Refused(why)),
             Err(Broken::Again(why)) => {
-                tracing::warn!(%digest, received, why, "fetch interrupted, going on where it stopped");
+                tracing::warn!(%digest, received, why, "fetch interrupted, resuming");
                 sleep(patience.pause(received)).await;
             }
         }
@@ -77,5 +78,5 @@ async fn attempt(
 }
 
 fn stalled(after: Duration) -> Broken {
-    Broken::Again(format!("no byte for {} s", after.as_secs()))
+    Broken::Again(format!("no data received for {} s", after.as_secs()))
 }

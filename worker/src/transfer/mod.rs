@@ -1,8 +1,8 @@
-//! Vectors over the wire: fetched by digest, uploaded under a verdict; both go on where they stopped.
+//! Resumable vector transfers: downloads by digest, and uploads that the coordinator accepts or rejects.
 //!
-//! A transfer fails when no byte moved for a while, not when a guessed total time has passed. It then
-//! waits for the session to be up and tries again with growing pauses: it never decides by itself that
-//! the work is void, since only the coordinator knows that; whoever cancels the job drops the transfer.
+//! An attempt times out when no bytes have moved for a while, and there is no limit on the total time. The
+//! transfer then waits for a session and retries with backoff. It never abandons the work itself, because
+//! only the coordinator knows whether the work is obsolete. Cancelling the job drops the transfer.
 
 mod cache;
 pub(crate) mod channel;
@@ -21,57 +21,59 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Code, Status};
 
-/// A session that is up, as transfers see it.
+/// The handles that transfers use while a session is up.
 #[derive(Debug, Clone)]
 pub struct Live {
-    /// Client for vectors: a connection of its own, so that a full window never delays a heartbeat.
+    /// Client for vectors. It has its own connection, so that a full flow-control window never delays a
+    /// heartbeat.
     pub vectors: Vectors,
-    /// Messages of the session.
+    /// Queue for outgoing session messages.
     pub out: mpsc::Sender<WorkerMessage>,
 }
 
-/// Whether a session is up; kept current by the driver.
+/// Watches the current session, which the driver keeps up to date.
 #[derive(Debug, Clone)]
 pub struct Line(pub watch::Receiver<Option<Live>>);
 
-/// The driver is gone: nothing will ever be up again.
+/// Error returned when the driver has stopped and no further session will start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the worker is stopping")]
 pub struct Stopping;
 
 impl Line {
-    /// Waits until a session is up. Bounded by the session machine, which tries for ever.
+    /// Waits until a session is up. The session state machine keeps reconnecting, so this only fails on
+    /// shutdown.
     pub async fn live(&mut self) -> Result<Live, Stopping> {
         let live = self.0.wait_for(Option::is_some).await.map_err(|_| Stopping)?;
         live.clone().ok_or(Stopping)
     }
 
-    /// Completes when the session that was up at the last `live` is no more.
+    /// Completes when the session returned by the last call to `live` ends.
     async fn fell(&mut self) {
         let _ = self.0.changed().await;
     }
 }
 
-/// Why a transfer ended without its result.
+/// Reason why a transfer failed permanently.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// The coordinator refuses; trying again would not help.
+    /// The coordinator rejected the request, and retrying would not help.
     #[error("the coordinator refuses: {0}")]
     Refused(String),
-    /// The bytes that arrived are, again and again, not those that were announced.
+    /// The downloaded bytes repeatedly failed to match their digest.
     #[error("{0}")]
     Damaged(String),
-    /// The worker stops.
+    /// The worker is stopping.
     #[error(transparent)]
     Stopping(#[from] Stopping),
 }
 
-/// Why one try of a transfer ended.
+/// Reason why one transfer attempt failed.
 #[derive(Debug)]
 enum Broken {
-    /// Try again.
+    /// The failure is transient.
     Again(String),
-    /// Give up.
+    /// The failure is permanent.
     Refused(String),
 }
 
@@ -89,7 +91,7 @@ impl From<Status> for Broken {
     }
 }
 
-/// The pause before the next try, longer after each try that moved nothing.
+/// Retry backoff that grows with each attempt that makes no progress.
 #[derive(Debug)]
 struct Patience {
     key: u64,
@@ -103,7 +105,7 @@ impl Patience {
         Self { key, tries: 0, attempt: 0, moved: 0 }
     }
 
-    /// After a try that ended at byte `moved`.
+    /// Returns the delay after an attempt that reached byte offset `moved`.
     fn pause(&mut self, moved: u64) -> Duration {
         if moved > self.moved {
             (self.moved, self.attempt) = (moved, 0);

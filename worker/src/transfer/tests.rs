@@ -1,4 +1,4 @@
-//! Transfers over real sockets that break: what arrives is what was sent, from where it stopped.
+//! Tests that transfers over interrupted sockets resume correctly and deliver the original bytes.
 
 use super::*;
 use crate::testing::Coordinator;
@@ -83,7 +83,7 @@ async fn a_broken_upload_goes_on_where_the_coordinator_wants_it() {
     assert_eq!(verdict, Verdict::Counted { again: false });
     let whole = [bytes_of(&a), bytes_of(&b)].concat();
     assert!(coordinator.state().payloads[&offer.header.digest] == whole, "other bytes");
-    // The vector's border is not a chunk's: the third chunk ends within 800,000 bytes.
+    // Vector boundaries do not align with chunks. The third chunk ends within the first 800,000 bytes.
     assert_eq!(coordinator.state().asked, [0, 3 * CHUNK, 3 * CHUNK]);
     let again = upload(&mut line, &offer, &mut |_| {}).await.unwrap();
     assert_eq!(again, Verdict::Counted { again: true });

@@ -1,7 +1,8 @@
-//! Uploading an update: offered, sent from where the coordinator wants it, until it gives a verdict.
+//! Resumable uploads. The worker sends a header, then the payload from the offset that the coordinator
+//! requests, and receives a verdict.
 //!
-//! Chunks are cut out of the vectors as HTTP/2 asks for them: nothing is copied and nothing queued. A
-//! broken upload is offered again; the verdict is final, and the same bytes get the same one.
+//! Chunks are sliced from the vectors as HTTP/2 requests them, without copying or queueing. An interrupted
+//! upload is retried. The verdict is final, and the same bytes always get the same verdict.
 
 use super::{Broken, Line, Live, Patience, TransferError};
 use algorithms::{Vectors, seed};
@@ -27,43 +28,43 @@ use tokio::{
 };
 use tonic::Streaming;
 
-/// The coordinator may let an offer wait for so long before it wants bytes: it takes a bounded number
-/// of uploads at a time. That it lives is the session's business.
+/// Time that an upload may wait to start, because the coordinator limits concurrent uploads. The session
+/// detects a dead coordinator separately.
 const QUEUE: Duration = Duration::from_mins(10);
 
-/// Time in which a slow line carries the bytes that wait in buffers of HTTP/2 and of the system, a megabyte and more.
+/// Time allowed for a slow link to drain the HTTP/2 and kernel buffers, which can hold over a megabyte.
 const DRAIN: Duration = Duration::from_mins(2);
 
 /// Header and vectors of an upload.
 #[derive(Debug, Clone)]
 pub struct Offer {
-    /// Says what the payload is.
+    /// Header that describes the payload.
     pub header: UploadHeader,
     /// The payload, in name order.
     pub vectors: Vectors,
 }
 
-/// Answer to an upload.
+/// The coordinator's decision on an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Counted; `again`: it had been counted before. Durable once the round is closed.
+    /// The update was accepted. It becomes durable when the round is committed.
     Counted {
-        /// Whether it had been counted before.
+        /// Whether the same update had already been accepted.
         again: bool,
     },
-    /// Not counted.
+    /// The update was rejected.
     Rejected {
-        /// Why.
+        /// Reason for the rejection.
         reason: RejectReason,
-        /// Explanation for people.
+        /// Human-readable explanation.
         detail: String,
     },
 }
 
-/// Offers until there is a verdict, reporting bytes sent.
+/// Uploads an update, retrying until the coordinator returns a verdict. Calls `report` with the bytes sent.
 ///
 /// # Errors
-/// If the coordinator refuses the call itself.
+/// Fails if the coordinator rejects the call itself.
 pub async fn upload(
     line: &mut Line,
     offer: &Offer,
@@ -73,10 +74,10 @@ pub async fn upload(
     upload_bytes(line, &offer.header, &parts, report).await
 }
 
-/// Offers a payload that lies in these parts, as [`upload`] does.
+/// Uploads like [`upload`], with the payload given as a sequence of byte slices.
 ///
 /// # Errors
-/// If the coordinator refuses the call itself.
+/// Fails if the coordinator rejects the call itself.
 pub(crate) async fn upload_bytes(
     line: &mut Line,
     header: &UploadHeader,
@@ -97,7 +98,7 @@ pub(crate) async fn upload_bytes(
             Err(Broken::Refused(why)) => return Err(TransferError::Refused(why)),
             Err(Broken::Again(why)) => {
                 let sent = sent.load(Ordering::Relaxed);
-                tracing::warn!(run = header.run, sent, why, "upload interrupted, offering it again");
+                tracing::warn!(run = header.run, sent, why, "upload interrupted, retrying");
                 sleep(patience.pause(sent)).await;
             }
         }
@@ -149,14 +150,14 @@ async fn attempt(
     }
 }
 
-/// The next reply, for as long as bytes are moving.
+/// Waits for the next reply, and times out if no bytes are sent for `patience`.
 async fn reply(
     replies: &mut Streaming<UploadReply>,
     patience: Duration,
     sent: &AtomicU64,
     report: &mut (dyn FnMut(u64) + Send),
 ) -> Result<UploadReply, Broken> {
-    /// Time between two looks at the progress.
+    /// Interval between progress checks.
     const LOOK: Duration = Duration::from_millis(250);
     let mut seen = sent.load(Ordering::Relaxed);
     let mut still = Duration::ZERO;
@@ -175,5 +176,5 @@ async fn reply(
 }
 
 fn stalled(after: Duration) -> Broken {
-    Broken::Again(format!("nothing moved for {} s", after.as_secs()))
+    Broken::Again(format!("no data sent for {} s", after.as_secs()))
 }

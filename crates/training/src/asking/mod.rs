@@ -1,8 +1,8 @@
-//! Gradients from losses, and patience with a model that is asked: it may answer later, or from another version than a
-//! moment ago.
+//! Training of black-box models: gradient estimation from losses, and retries when the provider is busy or
+//! changes its model version.
 //!
-//! Directions follow from seed, round, worker and step, so that a worker that was killed asks the same. Waiting ends when
-//! the round does.
+//! Search directions derive from the seed, round, worker and step, so a restarted worker sends the same
+//! queries. Retrying stops when the round ends.
 
 use super::{
     Progress, Report, TrainError, TrainJob,
@@ -19,12 +19,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A round that is over is noticed so soon.
+/// Interval at which a waiting worker checks whether the round was cancelled.
 const NOTICE: Duration = Duration::from_millis(50);
-/// Versions of a model that may follow each other while one question is asked.
+/// Maximum number of model versions that one call may see before it fails.
 const VERSIONS: u32 = 5;
 
-/// Asks `model` until it has answered, if it is one that is asked. All that `ask` compares comes from one version of it.
+/// Calls `ask`, retrying while a black-box model's provider has no answer. All responses within the
+/// successful call come from one model version.
 pub(crate) fn answered<T>(
     model: &Model,
     at: Progress,
@@ -46,11 +47,11 @@ pub(crate) fn answered<T>(
         let waited = match unanswered {
             Unanswered::Wait { after } => wait(after, at, report),
             Unanswered::Later { after, why } => {
-                tracing::info!(why, seconds = after.as_secs_f64(), "the provider is asked again");
+                tracing::info!(why, seconds = after.as_secs_f64(), "retrying the query to the provider");
                 wait(after, at, report)
             }
             Unanswered::Changed { .. } if versions < VERSIONS => {
-                tracing::info!("{unanswered}: both are asked for again");
+                tracing::info!("{unanswered}: repeating both queries");
                 versions += 1;
                 begin();
                 Ok(())
@@ -82,7 +83,7 @@ fn wait(after: Duration, at: Progress, report: Report<'_>) -> Result<(), TrainEr
     }
 }
 
-/// Steps of one local run by gradients that are estimated from losses.
+/// Local steps that use zeroth-order gradient estimates.
 pub(super) struct EstimatedSteps<'a> {
     pub(super) model: &'a Model,
     pub(super) job: &'a TrainJob,
@@ -91,7 +92,7 @@ pub(super) struct EstimatedSteps<'a> {
 }
 
 impl EstimatedSteps<'_> {
-    /// One step by an estimate of the gradient; gives the mean of the losses that were seen.
+    /// Takes one step with an estimated gradient and returns the mean of the observed losses.
     pub(super) fn step(
         &self,
         steps: &mut LocalSteps,
@@ -126,7 +127,7 @@ impl EstimatedSteps<'_> {
         })
     }
 
-    /// Mean loss over the parts of a mini-batch.
+    /// Returns the mean loss over the parts of a mini-batch.
     fn loss(&self, w: &[f32], parts: &[Batch]) -> Result<f64, EngineError> {
         let total: usize = parts.iter().map(|part| part.labels.len()).sum();
         parts.iter().try_fold(0.0, |sum, part| {
@@ -136,7 +137,7 @@ impl EstimatedSteps<'_> {
     }
 }
 
-/// Refuses a local run whose questions cannot be paid for.
+/// Rejects a local run whose queries would exceed the provider's query budget.
 pub(super) fn admit(model: &Model, job: &TrainJob, examples: usize) -> Result<(), TrainError> {
     let Some(answers) = model.answers() else { return Ok(()) };
     let TrainJob { spec, round, plan, .. } = job;
@@ -148,8 +149,10 @@ pub(super) fn admit(model: &Model, job: &TrainJob, examples: usize) -> Result<()
     })
 }
 
-/// Why estimates from a provider's answers would be worth little: it gives the loss of one mini-batch at two points that
-/// lie `2 · reach` apart, and once more (`again`) at the first. Random or rounded answers drown the difference.
+/// Returns a warning if random or rounded responses would dominate the gradient estimate.
+///
+/// `losses` holds the loss of one mini-batch at two points `2 · reach` apart. `again` is a repeated query at
+/// the first point.
 fn doubt(losses: [f64; 2], again: f64, reach: f64) -> Option<String> {
     let [up, down] = losses;
     let noise = (up - again).abs();

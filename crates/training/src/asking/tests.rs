@@ -1,4 +1,4 @@
-//! Estimates against true gradients, and a provider that answers late, from another version, or not at all.
+//! Tests of gradient estimates, and of providers that respond late, change version or fail.
 
 use super::doubt;
 use crate::{EngineTrainer, LocalResult, Progress, Resources, Train, TrainError, TrainJob, local_run};
@@ -39,7 +39,7 @@ fn job(text: &str, model: Vec<f32>) -> TrainJob {
     }
 }
 
-/// One step of a linear model with 12 weights on 30 examples.
+/// Takes one step of a linear model with 12 weights on 30 examples.
 fn step(estimate: &str) -> Vec<f32> {
     let values = (0..30 * 3).map(|at| ((at * 37 % 17) as f32 - 8.0) / 8.0).collect();
     let labels: Vec<u32> = (0..30).map(|at| at % 3).collect();
@@ -58,11 +58,11 @@ fn estimates_come_near_the_true_gradient() {
     let length = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| (a - b).powi(2)).sum::<f32>().sqrt();
     let began: Vec<f32> = (0..12).map(|at| (at as f32 - 6.0) / 5.0).collect();
     let share = length(&estimated, &true_end) / length(&began, &true_end);
-    // √((d − 1) / draws) is 0.047.
+    // The expected relative error, √((d − 1) / draws), is 0.047.
     assert!(share < 0.12, "{share} of the gradient's length");
 }
 
-/// A provider that does something else first, and counts what it is asked.
+/// A provider that returns scripted failures before it answers, and counts its queries.
 #[derive(Debug)]
 struct Moody {
     model: Frozen,
@@ -71,7 +71,7 @@ struct Moody {
     begun: AtomicU64,
     given_up: AtomicU64,
     left: u64,
-    /// Whether its answers have to be compared with themselves, and those that were.
+    /// Whether the provider still needs the repeatability check. `repeated` counts the queries of that check.
     is_new: AtomicBool,
     repeated: AtomicU64,
 }
@@ -182,7 +182,7 @@ fn a_question_that_is_under_way_when_the_round_ends_is_given_up() {
 fn a_pass_for_the_first_loss_is_in_the_budget_before_anything_is_asked() {
     let mut job = job(ASKED, vec![0.0; 16]);
     job.plan.start_loss = true;
-    // Two rounds of 120 queries for steps and 100 for all examples.
+    // Each of the two rounds needs 120 queries for its steps and 100 for the initial loss.
     let poor = moody(Vec::new(), 439);
     assert_eq!(train(&poor, &job), Err(TrainError::Data("440 of 439 queries".into())));
     assert_eq!(poor.asked.load(Ordering::Relaxed), 0);
@@ -196,7 +196,7 @@ fn a_prompt_is_trained_by_answers_alone_at_the_price_that_the_run_file_has() {
     let job = job(ASKED, vec![0.0; 16]);
     let provider = moody(Vec::new(), 240);
     let first = train(&provider, &job).unwrap();
-    // 3 steps of 10 images with 2 draws: in round 0 those of both rounds must be left.
+    // 3 steps of 10 images with 2 directions. In round 0 the budget must cover both rounds.
     assert_eq!(provider.asked.load(Ordering::Relaxed), 120);
     assert_eq!(job.spec.queries().unwrap().always, 240);
     assert!(first.run.end.iter().all(|value| *value != 0.0));

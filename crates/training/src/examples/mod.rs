@@ -1,8 +1,8 @@
-//! Examples of a worker: the data set that a run names, or the share of it that the configuration gives the
-//! worker.
+//! Loads and caches a worker's examples: the data set that a run names, or the worker's configured shard of
+//! it.
 //!
-//! A data set is loaded when a run first needs it and stays in memory until no run needs it. Every new run reads the files
-//! again. A run under way reads them again once they are seen to have changed.
+//! A data set is loaded when a run first needs it and stays in memory until no run needs it. Every new run
+//! reads the files again. An active run reloads them when it detects a change.
 
 use super::{TrainError, loaded::LoadedData, memory::has_dp_sgd};
 use data::{DataError, Dataset, Footprint, Source, Split, matched, partition, partition_held_out};
@@ -11,46 +11,46 @@ use serde::{Deserialize, Serialize};
 use spec::{DataSpec, PartitionSpec, RunSpec, nearest::nearest};
 use std::{collections::BTreeMap, time::Instant};
 
-/// Partitions of one data set that are remembered: index lists only, but each run has its own.
+/// Maximum number of cached partitions per data set. They are only index lists, but each run adds one.
 const SHARES: usize = 16;
 
 /// Data and processors that a worker trains with.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Resources {
-    /// The worker's name, from which its random draws derive.
+    /// The worker's name, which seeds its random sampling.
     pub worker: String,
     /// Data sets by the name that runs use.
     pub datasets: BTreeMap<String, Source>,
-    /// Part that is this worker's when a run divides a data set among workers.
+    /// This worker's shard when a run partitions a data set among workers.
     pub share: Option<Share>,
     /// Threads that training may use, at least 1.
     pub threads: usize,
     /// Device that training runs on.
     pub device: Choice,
-    /// Precision of products on a GPU.
+    /// Precision of matrix products on a GPU.
     pub precision: Precision,
 }
 
-/// One part of a data set that is divided among `of` workers.
+/// One shard of a data set that is partitioned among `of` workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Share {
-    /// Index of the part, from 0.
+    /// Index of this worker's shard, starting at 0.
     pub index: usize,
-    /// Number of parts.
+    /// Total number of shards.
     pub of: usize,
 }
 
-/// The worker's data sets.
+/// The worker's configured data sets and their cached contents.
 #[derive(Debug)]
 pub(super) struct Examples {
     sources: BTreeMap<String, Source>,
     share: Option<Share>,
     /// Whether the memory of a data set is estimated before it is loaded.
     pub(super) is_limited: bool,
-    /// Least recently used first.
+    /// Cached data sets, least recently used first.
     loaded: Vec<LoadedData>,
-    /// Run of the present job; `None` if the caller does not announce jobs.
+    /// Run id of the current job, or `None` if the caller does not announce jobs.
     run: Option<String>,
 }
 
@@ -59,10 +59,10 @@ impl Examples {
         Self { sources, share, is_limited: false, loaded: Vec::new(), run: None }
     }
 
-    /// Makes the following calls serve the run `run`, and drops its data if they may be out of date.
+    /// Attributes subsequent calls to `run`, and drops the run's cached data if it may be stale.
     pub(super) fn begin_job(&mut self, run: &str, spec: &RunSpec, now: Instant) {
         self.run = Some(run.to_owned());
-        // A run reads its data in another way once its schema is agreed.
+        // A run reads its data differently once its schema has been negotiated.
         self.loaded.retain_mut(|data| data.serves(spec) || is_needed_without(data, run));
         let data = self.loaded.iter_mut().find(|data| data.serves(spec));
         let (Some(source), Some(data)) = (self.sources.get(&spec.data.name), data) else { return };
@@ -82,12 +82,12 @@ impl Examples {
         self.loaded.push(fresh);
     }
 
-    /// Drops the data that only this run needed.
+    /// Drops cached data that no other run needs.
     pub(super) fn release_run(&mut self, run: &str) {
         self.loaded.retain_mut(|data| is_needed_without(data, run));
     }
 
-    /// Estimated memory of the run's data; zero if this worker does not have the data set.
+    /// Returns the estimated memory of the run's data, or zero if this worker does not have the data set.
     pub(super) fn footprint(&mut self, spec: &RunSpec) -> Footprint {
         self.data(spec).map(|(_, data)| data.footprint).unwrap_or_default()
     }
@@ -103,14 +103,15 @@ impl Examples {
         });
     }
 
-    /// Training examples of this worker in a run: all that it has, or its share by the run's partition.
+    /// Returns this worker's training examples: its shard if the run partitions the data, otherwise all of
+    /// them.
     pub(super) fn training(&mut self, spec: &RunSpec) -> Result<Dataset, TrainError> {
         if spec.data.partition.is_none() {
             return Ok(usable(spec, self.whole(spec, Split::Train)?));
         }
         let Some(share) = self.share else {
             return Err(TrainError::Data(format!(
-                "the run divides data set `{}` among workers, but this worker has no `share`; set `share` in \
+                "the run partitions data set `{}` among workers, but this worker has no `share`; set `share` in \
                  its configuration, or leave `partition` out of the run to train on all that each worker holds",
                 spec.data.name
             )));
@@ -118,8 +119,8 @@ impl Examples {
         Ok(usable(spec, self.part(spec, Split::Train, share)?))
     }
 
-    /// Held-out examples of this worker, or its share of them: as [`partition_held_out`] gives it, unless the run asks for
-    /// the worker's own mix of labels.
+    /// Returns this worker's held-out examples. With a shard, they come from [`partition_held_out`], unless
+    /// the run asks for examples that match the worker's label distribution.
     pub(super) fn held_out(&mut self, spec: &RunSpec) -> Result<Dataset, TrainError> {
         let examples = match self.share {
             Some(share) if spec.evaluation.matched => {
@@ -131,11 +132,11 @@ impl Examples {
             Some(share) => self.part(spec, Split::Test, share)?,
             None => self.whole(spec, Split::Test)?,
         };
-        // A blank has no label to be scored against.
+        // A blank (the placeholder for an unreadable record) has no label to score against.
         Ok(if spec.charges_workers() { examples.without_blanks() } else { examples })
     }
 
-    /// Number of distinct records in this worker's part of a split.
+    /// Counts the distinct records in this worker's part of a split.
     pub(super) fn count(&mut self, spec: &RunSpec, split: Split) -> Result<usize, TrainError> {
         let examples = if split == Split::Train { self.training(spec)? } else { self.held_out(spec)? };
         if self.share.is_none() {
@@ -149,7 +150,7 @@ impl Examples {
     }
 
     fn part(&mut self, spec: &RunSpec, split: Split, share: Share) -> Result<Dataset, TrainError> {
-        // A worker with a share is judged by it, also where a run does not divide the data.
+        // A worker with a shard always evaluates on that shard, even if the run does not partition the data.
         let division = spec.data.partition.as_ref().unwrap_or(&PartitionSpec::Iid {});
         let seed = spec.division_seed();
         let key = format!("{split:?} {seed} {division:?}");
@@ -177,13 +178,13 @@ impl Examples {
         Ok(part)
     }
 
-    /// The source of a run without a schema, if its inputs would be shifted and scaled by what is measured on the data,
-    /// which no noise covers.
+    /// Returns the source if the run has no schema and would normalise its inputs with statistics of the
+    /// data. The privacy noise does not cover those statistics.
     pub(super) fn measured_source(&self, spec: &DataSpec) -> Option<&Source> {
         self.sources.get(&spec.name).filter(|source| spec.schema.is_none() && source.measures())
     }
 
-    /// The run's source and what is loaded of it, which becomes the most recently used.
+    /// Returns the run's source and cache entry, and marks the entry as most recently used.
     fn data(&mut self, spec: &RunSpec) -> Result<(&Source, &mut LoadedData), TrainError> {
         let source = self.sources.get(&spec.data.name).ok_or_else(|| self.unknown(&spec.data.name))?;
         let mut data = match self.loaded.iter().position(|data| data.serves(spec)) {
@@ -195,8 +196,8 @@ impl Examples {
         Ok((source, self.loaded.last_mut().expect("it was just added")))
     }
 
-    /// A whole split. In a run that charges this worker's ledger, it has a blank for each record that cannot be read, so
-    /// that no single cell decides whether the worker answers.
+    /// Loads a whole split. In a run that charges this worker's privacy ledger, each unreadable record
+    /// becomes a blank placeholder, so that no single cell decides whether the worker responds.
     fn whole(&mut self, spec: &RunSpec, split: Split) -> Result<Dataset, TrainError> {
         let (source, data) = self.data(spec)?;
         if let Some(known) = data.split(split) {
@@ -231,8 +232,9 @@ fn is_needed_without(data: &mut LoadedData, run: &str) -> bool {
     !(data.runs.remove(run) && data.runs.is_empty())
 }
 
-/// The examples that a run trains on. DP-SGD keeps blanks, as records with a zero gradient, because its sampling and its
-/// denominator must not depend on them. Other mechanisms protect the whole update, so blanks are dropped.
+/// Returns the examples that a run trains on. DP-SGD keeps blanks, as records with a zero gradient, because
+/// its sampling and its denominator must not depend on them. Other mechanisms protect the whole update, so
+/// blanks are dropped.
 fn usable(spec: &RunSpec, examples: Dataset) -> Dataset {
     if spec.charges_workers() && !has_dp_sgd(spec) { examples.without_blanks() } else { examples }
 }

@@ -1,4 +1,4 @@
-//! Which contents of its files a run trains on, and how long they stay in memory.
+//! Tests of when data files are reloaded and how long they stay in memory.
 
 use super::*;
 use std::{
@@ -17,7 +17,7 @@ fn run_file(keys: &str, data: &str) -> RunSpec {
     RunSpec::from_toml(&text).unwrap()
 }
 
-/// A table of `rows` rows whose input is `value`.
+/// Writes a table of `rows` rows whose input is `value`.
 fn write_table(path: &Path, rows: usize, value: u8) {
     fs::write(path, format!("x,y\n{}", format!("{value},a\n{value},b\n").repeat(rows / 2))).unwrap();
 }
@@ -27,7 +27,7 @@ fn source(kind: &str, path: &Path) -> BTreeMap<String, Source> {
     [("d".to_owned(), source)].into()
 }
 
-/// A table of 20 rows in a new folder.
+/// Creates a table of 20 rows in a temporary folder.
 fn site(share: Option<Share>) -> (TempDir, Examples) {
     let folder = tempfile::tempdir().unwrap();
     write_table(&folder.path().join("t.csv"), 20, 1);
@@ -67,7 +67,7 @@ fn a_run_under_way_follows_edits_replacements_and_deletion() {
         assert_ne!(before, digest);
     };
 
-    // The kernel's clock for files moves in ticks of a few milliseconds.
+    // File timestamps advance in ticks of a few milliseconds.
     while fs::metadata(&path).unwrap().modified().unwrap() == modified {
         write_table(&path, 20, 2);
     }

@@ -1,7 +1,7 @@
-//! The local run with the engine: epochs over the worker's examples, one generic step a batch.
+//! Local training of built-in models: runs epochs over the worker's examples, with one step per mini-batch.
 //!
-//! What is drawn (order, augmentation) is a function of run seed, round, worker and epoch, so that a
-//! worker that restarts in the middle of a round uploads the bytes that it would have uploaded.
+//! Shuffling and augmentation derive from the run seed, round, worker and epoch. A worker that restarts
+//! during a round therefore uploads the same bytes.
 
 use super::{
     EvaluateJob, LocalResult, Measured, Opened, Progress, Report, Resources, Scores, Train, TrainError,
@@ -28,34 +28,34 @@ use engine::{Answers, Model, TensorSpec};
 use spec::{ClipMode, LocalSpec, ModelSpec, RunSpec, schema::Schema};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-/// Examples in a batch of an evaluation: results do not depend on it, memory does.
+/// Examples per evaluation batch. The value affects memory use but not the results.
 pub(super) const EVALUATION_BATCH: usize = 128;
-/// Scalars of a `flat` model of which one changes.
+/// Block size of a `flat` model. One parameter per block changes in each round.
 const FLAT_BLOCK: usize = 4_096;
-/// Largest change of a `flat` model in a round.
+/// Maximum change of a `flat` model's parameter in one round.
 const FLAT_CHANGE: f64 = 1e-3;
 
-/// Trains with the engine on the configured data.
+/// Trains built-in models on the worker's configured data sets.
 #[derive(Debug)]
 pub struct EngineTrainer {
     worker: u64,
     threads: usize,
     examples: Examples,
-    /// The last model that was built, for the next round of the same run.
+    /// The most recently built model, cached for the next round of the same run.
     model: Option<BuiltModel>,
     placement: TrainerDevice,
-    /// Memory of an earlier result.
+    /// Allocation of an earlier result, kept for reuse.
     spare: Vec<f32>,
-    /// Whoever answers for models that are asked, by name.
+    /// Providers of black-box models, by name.
     providers: BTreeMap<String, Arc<dyn Answers>>,
-    /// Bytes that a job may need; `None`: no limit.
+    /// Maximum memory of a job in bytes, or `None` for no limit.
     memory_limit: Option<u64>,
-    /// Run of the last job that was announced, to which `model` belongs.
+    /// Id of the run that announced the last job. `model` belongs to this run.
     run: Option<String>,
 }
 
 impl EngineTrainer {
-    /// Makes a trainer for a worker's data, on its threads.
+    /// Creates a trainer that uses the given data sets, threads and device.
     pub fn new(resources: Resources) -> Self {
         let Resources { worker, datasets, share, threads, device, precision } = resources;
         Self {
@@ -71,7 +71,7 @@ impl EngineTrainer {
         }
     }
 
-    /// With these, by their names in run files, to answer for models that are asked.
+    /// Sets the providers of black-box models, keyed by the names that run files use.
     #[must_use]
     pub fn with_providers(self, providers: BTreeMap<String, Arc<dyn Answers>>) -> Self {
         Self { providers, ..self }
@@ -85,8 +85,8 @@ impl EngineTrainer {
         self
     }
 
-    /// Refuses a job that does not fit in memory, and makes room for one that does. `loaded` gives the exact shape of the
-    /// examples; before they are loaded, the run file's is used.
+    /// Rejects a job that does not fit in memory, and otherwise evicts other runs' data to make room. The
+    /// estimate uses the exact shape of the `loaded` examples if given, and the run file's shape otherwise.
     fn reserve_memory(&mut self, spec: &RunSpec, loaded: Option<&Dataset>) -> Result<(), TrainError> {
         let Some(limit) = self.memory_limit else { return Ok(()) };
         memory::check_run(spec, limit)?;
@@ -107,7 +107,7 @@ impl EngineTrainer {
         Ok(())
     }
 
-    /// This worker's examples of a split, if they and the run's model fit in memory.
+    /// Loads this worker's examples of a split, provided that they and the run's model fit in memory.
     fn load(&mut self, spec: &RunSpec, split: Split) -> Result<Dataset, TrainError> {
         self.reserve_memory(spec, None)?;
         let examples = match split {
@@ -131,10 +131,10 @@ impl EngineTrainer {
             "add `[data.schema]` to the run file: `starling schema` writes one, and docs/guides/private-tables.md shows how to \
              make it public".to_owned()
         } else {
-            format!("give `mean` and `std` in `[data.{name}]`")
+            format!("set `mean` and `std` in `[data.{name}]`")
         };
         Err(TrainError::Data(format!(
-            "the inputs of `{name}` would be normalised by what is measured on them, which `dp_sgd` does not pay for; \
+            "the inputs of `{name}` would be normalised with statistics of the data, which `dp_sgd` does not protect; \
              {advice}"
         )))
     }
@@ -144,8 +144,8 @@ impl EngineTrainer {
             let known: Vec<&str> = self.providers.keys().map(String::as_str).collect();
             let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
             TrainError::Model(format!(
-                "this worker has no provider `{name}`, it has {known}; `[provider.{name}]` in its configuration says \
-                 where it is"
+                "this worker has no provider `{name}`, it has {known}; add `[provider.{name}]` to its \
+                 configuration"
             ))
         })
     }
@@ -153,7 +153,7 @@ impl EngineTrainer {
     fn model(&mut self, spec: &RunSpec, examples: &Dataset) -> Result<&Model, TrainError> {
         let answers = spec.provider().map(|name| self.provider(name)).transpose()?;
         if let Some(answers) = &answers {
-            // Each time: a model that was kept may have been built for another data set.
+            // Check on every call, because a cached model may have been built for another data set.
             answers.serve(spec).map_err(|error| TrainError::Model(error.to_string()))?;
         }
         let info = examples.info();
@@ -167,7 +167,8 @@ impl EngineTrainer {
             if let Some(answers) = answers {
                 model = model.answered_by(answers);
             }
-            // No error of the model, which would keep this worker out of the run: a GPU may be free a round later.
+            // Report a training error, because the GPU may be free next round. A model error would exclude
+            // this worker from the run.
             let placement = self.placement.open().map_err(training)?;
             self.model = Some(BuiltModel {
                 spec: spec.model.clone(),
@@ -180,7 +181,7 @@ impl EngineTrainer {
     }
 }
 
-/// A model and what it was built from.
+/// A cached model and the settings that it was built from.
 #[derive(Debug)]
 struct BuiltModel {
     spec: ModelSpec,
@@ -189,10 +190,10 @@ struct BuiltModel {
     model: Model,
 }
 
-/// The network that a run trains on such examples.
+/// Builds the run's network for the given examples.
 ///
 /// # Errors
-/// If the two do not fit.
+/// Fails if the model does not match the examples.
 pub fn model_for(spec: &RunSpec, examples: &Dataset) -> Result<Model, TrainError> {
     let wrong = |error: String| TrainError::Model(error);
     let model = Model::new(&spec.model, examples.info()).map_err(|error| wrong(error.to_string()))?;
@@ -207,9 +208,10 @@ pub fn model_for(spec: &RunSpec, examples: &Dataset) -> Result<Model, TrainError
     Ok(model.with_class_weights(weights))
 }
 
-/// `flat`: no data and no gradient. One scalar of each block moves by a seeded amount, so that a round
-/// costs what moving and folding vectors costs, and no round's model equals another's, which a worker
-/// would then not have to fetch.
+/// Simulates training of the `flat` benchmark model, which has no data and no gradient.
+///
+/// One parameter per block changes by a seeded amount. A round therefore costs only transfer and aggregation,
+/// and every round has a new model that workers cannot take from their cache.
 fn flat(job: &TrainJob, worker: u64, mut end: Vec<f32>) -> LocalResult {
     end.clear();
     end.reserve_exact(job.model.len());
@@ -222,11 +224,11 @@ fn flat(job: &TrainJob, worker: u64, mut end: Vec<f32>) -> LocalResult {
     LocalResult { run, examples: 1, loss: 0.0 }
 }
 
-/// One local run of the worker of that name on the given examples, for drivers that keep data and
-/// models themselves: the bytes that [`EngineTrainer`] gives for the same examples.
+/// Performs one local run as the named worker, for drivers that manage their own data and models. The result
+/// is identical to that of [`EngineTrainer`] on the same examples.
 ///
 /// # Errors
-/// If there is no example, the loss or a weight becomes infinite, or `report` cancels.
+/// Fails if there are no examples, the loss or a weight becomes non-finite, or `report` cancels.
 pub fn local_run(
     model: &Model,
     examples: &Dataset,
@@ -241,10 +243,10 @@ pub fn local_run(
     Loop { model, examples, job, worker }.run(report)
 }
 
-/// Loss and hits of `w` on the given examples, in batches, one after the other.
+/// Computes the loss and the number of correct predictions of `w`, one batch at a time.
 ///
 /// # Errors
-/// If the model does not suit the examples, or `report` cancels.
+/// Fails if the model does not match the examples or `report` cancels.
 pub fn scores(
     model: &Model,
     examples: &Dataset,
@@ -277,7 +279,7 @@ impl Train for EngineTrainer {
             memory::check_run(spec, limit)?;
         }
         self.check_normalisation(spec)?;
-        // The engine's buffers go with the model, and the estimate does not count those of another one.
+        // Drop any other model with its engine buffers, which the memory estimate does not count.
         self.model.take_if(|built| built.spec != spec.model);
         self.run = Some(run.to_owned());
         self.examples.begin_job(run, spec, Instant::now());
@@ -335,7 +337,7 @@ impl Train for EngineTrainer {
     fn open(&mut self, spec: &RunSpec) -> Result<Opened, TrainError> {
         let examples = if let ModelSpec::Flat { .. } = spec.model {
             self.reserve_memory(spec, None)?;
-            // A bare vector has no input; any example will do.
+            // The `flat` model has no input, so a placeholder example is enough.
             Dataset::of_labels(vec![0])
         } else {
             self.load(spec, Split::Train)?
@@ -390,7 +392,7 @@ impl Train for EngineTrainer {
     }
 }
 
-/// One local run.
+/// The training loop of one local run.
 pub(super) struct Loop<'a> {
     pub(super) model: &'a Model,
     pub(super) examples: &'a Dataset,
@@ -402,7 +404,8 @@ impl Loop<'_> {
     fn run(&self, report: Report<'_>) -> Result<LocalResult, TrainError> {
         if self.examples.is_empty() {
             let text = "this worker's share of the data is empty".to_owned();
-            // With noise at this worker, a failed local run becomes a zero update, which hides that every record is a blank.
+            // With local noise, a training error becomes a zero update. That hides the case in which every
+            // record is unreadable.
             return Err(if self.job.spec.charges_workers() {
                 TrainError::Training(text)
             } else {
@@ -419,7 +422,7 @@ impl Loop<'_> {
         let TrainJob { spec, round, .. } = self.job;
         let due = steps_due(spec, *round, self.examples.len());
         let estimator = spec.local.estimate.map(Estimator::from);
-        // A step of one's own has no kernel: the GPU computes its gradients alone.
+        // A custom step has no GPU kernel, so the GPU computes only its gradients.
         let has_kernel = estimator.is_none() && !matches!(self.job.plan.update, Update::Own(_));
         if self.model.device().is_some() && has_kernel {
             return self.run_on_device(due, report);
@@ -457,11 +460,11 @@ impl Loop<'_> {
                 }
             }
         }
-        Err(TrainError::Training("more epochs than can be counted".into()))
+        Err(TrainError::Training("the epoch counter overflowed".into()))
     }
 
-    /// Overwrites `grad` by the gradient of the mean loss over the parts of a mini-batch, one after the other;
-    /// gives the loss. A mini-batch in one part is as if there were none.
+    /// Writes the gradient of the mini-batch's mean loss to `grad` and returns the loss. Gradients are
+    /// accumulated over `parts`. A single part is computed directly, without accumulation.
     fn gradient(
         &self,
         w: &[f32],
@@ -498,7 +501,7 @@ impl Loop<'_> {
         self.job.spec.data.augment.then(|| stream("augment", &parts))
     }
 
-    /// Mean loss over the examples, as they are, before the first of the `due` steps.
+    /// Returns the mean loss over the unaugmented examples, before the first of the `due` steps.
     fn loss_at(&self, w: &[f32], due: u32, report: Report<'_>) -> Result<f64, TrainError> {
         let mut sum = 0.0;
         let mut predictions = 0;
@@ -522,7 +525,7 @@ impl Loop<'_> {
     }
 }
 
-/// Numbers of a step that the run file gives.
+/// Returns the step's hyperparameters from the job and its run file.
 pub(crate) fn step_size(job: &TrainJob) -> StepSize {
     let local = &job.spec.local;
     StepSize {
@@ -533,12 +536,12 @@ pub(crate) fn step_size(job: &TrainJob) -> StepSize {
     }
 }
 
-/// Order in which an epoch goes through a worker's examples.
+/// Returns the shuffled order of a worker's examples for one epoch.
 pub(crate) fn batch_order(job: &TrainJob, worker: u64, examples: usize, epoch: u64) -> Vec<usize> {
     epoch_order(examples, &[seed::derive(job.spec.seed, "batches", &[job.round, worker, epoch])])
 }
 
-/// Result of a local run, unless it diverged in its last step.
+/// Builds the result of a local run, or fails if the last step diverged.
 pub(crate) fn finished(
     job: &TrainJob,
     run: LocalRun,
@@ -559,8 +562,8 @@ pub(crate) fn diverged(job: &TrainJob, what: &str, step: u32) -> TrainError {
     ))
 }
 
-/// Steps of a local run of a round: `steps`, or whole epochs. The last batch of an epoch may be smaller, no example
-/// is left out.
+/// Returns the number of local steps in a round: `steps` if it is set, otherwise whole epochs. The last batch
+/// of an epoch may be smaller, so no example is dropped.
 pub fn steps_due(spec: &RunSpec, round: u64, examples: usize) -> u32 {
     let epoch = examples.div_ceil(spec.batch(round)).max(1);
     let LocalSpec { steps, epochs, .. } = spec.local;

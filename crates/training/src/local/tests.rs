@@ -1,4 +1,4 @@
-//! Local runs on drawn digits and bare vectors: determinism, cancellation, refusals.
+//! Tests of local runs on synthetic digits and the `flat` model: determinism, cancellation and errors.
 
 use super::super::*;
 use super::*;
@@ -136,7 +136,7 @@ fn a_flat_model_needs_no_data_and_moves_every_round() {
     assert_ne!(trainer.train(&TrainJob { round: 1, ..job }, &mut go).unwrap().run.end, first.run.end);
 }
 
-/// The end of a run by that plan.
+/// Returns the final weights of a local run with `plan`.
 fn end_of(plan: LocalPlan) -> Vec<f32> {
     let mut trainer = trainer(None);
     let mut job = job(&mut trainer, spec(LINEAR), 0);
@@ -148,7 +148,8 @@ fn end_of(plan: LocalPlan) -> Vec<f32> {
 fn a_plan_says_where_gradients_are_taken() {
     let plain = end_of(LocalPlan::default());
     let ascent = |rho| LocalPlan { probe: Probe::Ascent { rho }, ..LocalPlan::default() };
-    // Too small to move a weight: the second pass is on the same mini-batch, or this would differ.
+    // The perturbation is too small to change a weight, so equal results show that both passes use the same
+    // mini-batch.
     assert_eq!(end_of(ascent(1e-30)), plain);
     let perturbed = end_of(ascent(0.5));
     assert_ne!(perturbed, plain);
@@ -161,7 +162,7 @@ fn a_plan_says_where_a_run_starts_and_what_is_measured() {
     let mut job = job(&mut trainer, spec(LINEAR), 0);
     job.plan.start_loss = true;
     let run = trainer.train(&job, &mut go).unwrap().run;
-    // Zero weights give every one of ten digits the same chance.
+    // Zero weights give all ten digits the same probability.
     assert!((run.start_loss.unwrap() - 10.0_f64.ln()).abs() < 1e-5, "{:?}", run.start_loss);
     assert_eq!(run.start, job.model);
     job.plan = LocalPlan { offset: Some(Arc::new(vec![0.01; job.model.len()])), ..LocalPlan::default() };
@@ -180,7 +181,8 @@ fn trained(keys: &str, round: u64) -> LocalResult {
 fn parts_of_a_mini_batch_add_up_to_it() {
     let whole = trained("", 0);
     assert_eq!(trained("accumulate=1\n", 0), whole);
-    // Augmentation is on: the draws do not depend on the parts. The last batch of an epoch has 4 examples.
+    // Augmentation is on and must not depend on the split into parts. The last batch of an epoch has 4
+    // examples.
     for parts in [2, 3, 16] {
         let got = trained(&format!("accumulate={parts}\n"), 0);
         assert_eq!(got.run.steps, whole.run.steps);

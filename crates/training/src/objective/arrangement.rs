@@ -1,18 +1,19 @@
-//! Names decide which tensor is which, not positions: workers and run may list them in other orders.
+//! Matches tensors by name, because a worker's model and the run may list them in different orders.
 
 use super::{Anatomy, ObjectiveError, TensorInfo};
 use spec::ExternalModel;
 use std::{collections::BTreeMap, ops::Range};
 
-/// Places of the run's tensors in the model's vector.
+/// Positions of the run's tensors in the model's flat vector.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Arrangement {
-    /// Place of each tensor of the run, in its order, in the model's vector; empty where both are alike.
+    /// Range in the model's vector for each tensor, in the run's order. Empty if both orders are the same.
     moved: Vec<Range<usize>>,
 }
 
 impl Arrangement {
-    /// Compares a worker's model with the run's. A run that nobody has opened yet takes the model as it is.
+    /// Validates a worker's model against the run's and maps their tensors. A run without a tensor list
+    /// accepts any model.
     ///
     /// # Errors
     /// Names the first tensor that differs.
@@ -26,7 +27,7 @@ impl Arrangement {
         Ok(Self::between(&run.tensors, &model.trained))
     }
 
-    /// Arrangement of the buffers of a model that was compared with the run's.
+    /// Maps the buffers of a model that has already been validated against the run's.
     pub(super) fn of_buffers(run: &ExternalModel, model: &Anatomy) -> Self {
         Self::between(&run.buffers, &model.buffers)
     }
@@ -47,7 +48,7 @@ impl Arrangement {
         Self { moved: run.iter().map(|(name, _)| places[name.as_str()].clone()).collect() }
     }
 
-    /// Whether both vectors are the same.
+    /// Returns whether the model and the run use the same order.
     pub(super) fn is_plain(&self) -> bool {
         self.moved.is_empty()
     }

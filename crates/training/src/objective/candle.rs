@@ -1,7 +1,7 @@
-//! Models of candle: the variables of a `VarMap`, a function for the loss and one for the metrics.
+//! Adapter for candle models, defined by a `VarMap`, a loss function and a metrics function.
 //!
-//! Candle cannot seed its random numbers on a CPU. So first weights differ from one process to the next (a run takes
-//! those of one worker), and with dropout two equal runs differ, too.
+//! Candle cannot seed its random numbers on a CPU. Initial weights therefore differ between processes, and a
+//! run uses those of one worker. With dropout, two otherwise identical runs also differ.
 
 use super::{
     Abilities, Anatomy, ClientData, MiniBatch, Objective, ObjectiveError, TensorInfo,
@@ -13,7 +13,7 @@ use candle_nn::VarMap;
 use data::Split;
 use spec::ExternalModel;
 
-/// Examples on which a candle model trains, and those held out.
+/// Numbers of training and held-out examples of a candle model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Examples {
     /// Number of training examples.
@@ -22,11 +22,11 @@ pub struct Examples {
     pub test: usize,
 }
 
-/// Variable of the model, in the order of the run's vectors.
+/// A trainable variable of the model.
 struct Variable {
     info: TensorInfo,
     var: Var,
-    /// Values before any training.
+    /// Initial values.
     first: Vec<f32>,
 }
 
@@ -37,7 +37,7 @@ pub struct Candle<L, M> {
     examples: Examples,
     loss: L,
     measure: M,
-    /// Mini-batches announced for the epoch, as numbers of examples.
+    /// Example indices of each mini-batch in the current epoch.
     batches: Vec<Vec<usize>>,
 }
 
@@ -52,13 +52,14 @@ where
     L: FnMut(&[usize]) -> Result<Tensor> + Send,
     M: FnMut(Split) -> Result<Metrics> + Send,
 {
-    /// `loss` gives the mean loss over the training examples of these numbers, `measure` sums over a split.
+    /// Wraps a candle model. `loss` returns the mean loss over the training examples with the given indices.
+    /// `measure` returns metrics summed over a split.
     ///
     /// # Errors
-    /// If a variable cannot be read, or is a statistic of BatchNorm.
+    /// Fails if a variable cannot be read or is a BatchNorm statistic.
     ///
     /// # Panics
-    /// If another thread panicked while it changed the map.
+    /// Panics if another thread panicked while it held the map's lock.
     pub fn new(map: &VarMap, device: &Device, examples: Examples, loss: L, measure: M) -> Result<Self> {
         let known = map.data().lock().expect("nobody panics with the map");
         let variable = |(name, var): (&String, &Var)| {
@@ -66,13 +67,13 @@ where
             Ok(Variable { info, var: var.clone(), first: scalars(var)? })
         };
         let mut variables = known.iter().map(variable).collect::<Result<Vec<_>>>()?;
-        // Weights are set before each pass, which would undo what the last one did to running statistics.
+        // Weights are overwritten before each pass, which would discard updates to running statistics.
         if let Some(name) = known.keys().find(|name| name.ends_with("running_mean")) {
             candle_core::bail!(
-                "`{name}` is a statistic of BatchNorm, which is not kept; use GroupNorm or LayerNorm"
+                "`{name}` is a BatchNorm statistic, which is not supported; use GroupNorm or LayerNorm"
             );
         }
-        // A hash map has another order in each process; all workers need the same.
+        // Hash map order differs between processes, and all workers need the same order.
         variables.sort_by(|a, b| a.info.name.cmp(&b.info.name));
         Ok(Self { variables, device: device.clone(), examples, loss, measure, batches: Vec::new() })
     }
@@ -116,8 +117,9 @@ where
 {
     fn open(&mut self, model: &ExternalModel, _seed: u64) -> std::result::Result<Anatomy, ObjectiveError> {
         if let Some((key, _)) = model.options.iter().next() {
-            let text =
-                format!("`model.options.{key}`: this model is made before a run is known; leave the key out");
+            let text = format!(
+                "`model.options.{key}`: this model is built in advance and takes no options; remove the key"
+            );
             return Err(ObjectiveError::Model(text));
         }
         let trained =
@@ -179,7 +181,7 @@ where
     }
 }
 
-/// The text of candle's error stays here: it may tell values.
+/// Logs a candle error and returns a generic one, because candle's message may contain data values.
 fn failed(error: &candle_core::Error) -> ObjectiveError {
     tracing::warn!(%error, "the candle model failed");
     ObjectiveError::Training("the candle model failed; this worker's log says why".into())

@@ -1,11 +1,12 @@
-//! A model on this worker's examples, whoever wrote it: loss and gradient of mini-batches at flat weights.
+//! Interface to custom models, which compute the loss and gradient of a mini-batch at a flat weight vector.
 //!
-//! Everything else of a local run is the worker's: which examples a step takes, the step itself, client state,
-//! privacy, compression. So every algorithm trains every model that answers for gradients.
+//! The worker handles everything else: batch sampling, the optimiser step, client state, privacy and
+//! compression. Every algorithm can therefore train any model that provides gradients.
 
 mod arrangement;
 #[cfg(feature = "candle")]
 mod candle;
+mod micro_batches;
 mod planned;
 mod private_steps;
 mod process;
@@ -23,12 +24,12 @@ use data::Split;
 use spec::ExternalModel;
 use std::ops::{Deref, DerefMut};
 
-/// Part of a model's flat vector.
+/// Name and shape of one tensor in a model's flat vector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TensorInfo {
-    /// Name, as PyTorch gives it.
+    /// Tensor name, following PyTorch's convention.
     pub name: String,
-    /// Dimensions; none for a single number.
+    /// Dimensions. Empty for a scalar.
     pub shape: Vec<usize>,
 }
 
@@ -39,18 +40,18 @@ impl TensorInfo {
     }
 }
 
-/// Tensors of a model, by how they change.
+/// A model's tensors, grouped into trainable parameters, buffers and frozen parameters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Anatomy {
-    /// Moved by gradients, by the run's algorithm, in their order in the flat vector.
+    /// Trainable tensors, in their order in the flat vector.
     pub trained: Vec<TensorInfo>,
-    /// Moved by the forward pass, as BatchNorm's means are.
+    /// Buffers that the forward pass updates, such as BatchNorm statistics.
     pub buffers: Vec<TensorInfo>,
-    /// Name and mark of each part that is never trained and must be equal on all workers.
+    /// Name and hash of each frozen tensor. These must be identical on all workers.
     pub frozen: Vec<(String, String)>,
 }
 
-/// Optional questions that a model answers.
+/// Optional operations that a model supports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a question that a model answers or not")]
 pub struct Abilities {
@@ -58,16 +59,16 @@ pub struct Abilities {
     pub gradient: bool,
     /// Sums of clipped gradients of single examples.
     pub clipped_gradient: bool,
-    /// Whole local runs by the run's plan.
+    /// Complete local runs that follow the algorithm's plan.
     pub run: bool,
-    /// Whole local runs by a training loop of its own.
+    /// Complete local runs with a custom training loop.
     pub fit: bool,
-    /// Metrics on examples.
+    /// Evaluation of metrics.
     pub evaluate: bool,
 }
 
 impl Abilities {
-    /// Names of the abilities on the wire.
+    /// Returns the protocol names of the supported operations.
     pub fn names(self) -> Vec<String> {
         let all = [
             (self.gradient, "gradient"),
@@ -83,23 +84,23 @@ impl Abilities {
 /// Mini-batch of a local run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MiniBatch {
-    /// Place in what [`Objective::begin`] announced.
+    /// Index into the batches passed to [`Objective::begin`].
     pub number: usize,
-    /// Whether it is the same batch as the last time at other weights: equal draws, and statistics do not
-    /// count it again.
+    /// Whether this repeats the previous batch at different weights. A repeat uses the same randomness and
+    /// does not update running statistics.
     pub again: bool,
 }
 
-/// Local run that a model does by a training loop of its own.
+/// Parameters for a model's custom training loop.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Fit {
-    /// Round of the run.
+    /// Round number.
     pub round: u64,
-    /// Learning rate that the run gives the round.
+    /// Learning rate of this round.
     pub lr: f32,
 }
 
-/// Result of a training loop of the model's own.
+/// Result of a model's custom training loop.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Fitted {
     /// Local steps, if the loop counts them.
@@ -108,31 +109,32 @@ pub struct Fitted {
     pub loss: Option<f64>,
 }
 
-/// Examples of one client: a worker, or one of a simulation's.
+/// Identifies the examples of one client, which is a worker or a simulated client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientData<'a> {
-    /// Name, from which its random draws derive.
+    /// Client name, which seeds its random sampling.
     pub name: &'a str,
-    /// Number of the client in a simulation, or among workers that share data; `None`: it has all that the
-    /// model has.
+    /// Index of the client in a simulation, or among workers that share a data set. `None` selects all of the
+    /// model's data.
     pub number: Option<usize>,
-    /// Part of a data set that all clients share; `None`: the whole.
+    /// Indices of the client's examples in a shared data set. `None` selects the whole data set.
     pub examples: Option<&'a [usize]>,
 }
 
-/// Why a model did not answer.
+/// Error returned by a custom model.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ObjectiveError {
-    /// The data set cannot be read. The text may reach the coordinator: names and counts, never a value.
+    /// The data set cannot be read. The message may reach the coordinator, so it may contain names and counts
+    /// but never a value.
     #[error("{0}")]
     Data(String),
-    /// The model cannot be made or is another one than the run's.
+    /// The model cannot be built or does not match the run's model.
     #[error("{0}")]
     Model(String),
     /// A step failed.
     #[error("{0}")]
     Training(String),
-    /// The model's process ended; opening the model starts another one, if this program may.
+    /// The model's process exited. If the worker started the process, opening the model restarts it.
     #[error("{0}")]
     Gone(String),
     /// The round is over for this worker.
@@ -140,12 +142,12 @@ pub enum ObjectiveError {
     Cancelled,
 }
 
-/// Memory in which a local run keeps its weights, or their gradient.
+/// Storage for the weights or the gradient of a local run.
 #[derive(Debug)]
 pub enum RunMemory {
-    /// Memory of this program alone.
+    /// Memory that is private to this process.
     Own(Vec<f32>),
-    /// Memory that the model's process sees, too, so that nothing is copied.
+    /// Memory that is shared with the model's process, which avoids copies.
     Shared(SharedVector),
 }
 
@@ -178,37 +180,38 @@ impl From<RunMemory> for Vec<f32> {
     }
 }
 
-/// Loss and gradient of mini-batches at flat weights.
+/// A custom model that computes the loss and gradient of mini-batches at a flat weight vector.
 pub trait Objective: Send {
-    /// Makes the model for a run and tells what it is made of. `seed` is the run's.
+    /// Builds the model for a run and returns its tensors. `seed` is the run's seed.
     ///
     /// # Errors
-    /// If the model cannot be made with these options.
+    /// Fails if the model cannot be built with these options.
     fn open(&mut self, model: &ExternalModel, seed: u64) -> Result<Anatomy, ObjectiveError>;
 
-    /// Whether the model of the last [`Self::open`] still answers.
+    /// Returns whether the model from the last [`Self::open`] is still usable.
     fn is_open(&self) -> bool;
 
-    /// Abilities of the model; exact once it is open.
+    /// Returns the operations that the model supports. The result is only exact once the model is open.
     fn abilities(&self) -> Abilities;
 
-    /// Number of examples of a split; `client` is one of a simulation's, `None` the worker itself.
+    /// Counts the examples in a split. `client` is a simulated client's index, or `None` for the worker
+    /// itself.
     ///
     /// # Errors
-    /// If the data cannot be read.
+    /// Fails if the data cannot be read.
     fn examples(&mut self, client: Option<usize>, split: Split) -> Result<usize, ObjectiveError>;
 
-    /// Weights before any training: what is trained, then buffers.
+    /// Returns the initial values of the trainable tensors, followed by those of the buffers.
     ///
     /// # Errors
-    /// If the model is gone.
+    /// Fails if the model's process has exited.
     fn initial(&mut self, seed: u64) -> Result<Vec<f32>, ObjectiveError>;
 
-    /// Announces the mini-batches to come by the numbers of their examples, so that a loader can read ahead.
-    /// Random draws of batch `k` derive from `seed + k`; the seed is below 2^52.
+    /// Announces the example indices of the upcoming mini-batches, so that a data loader can prefetch. Batch
+    /// `k` is seeded with `seed + k`. The seed is below 2^52.
     ///
     /// # Errors
-    /// If the data cannot be read.
+    /// Fails if the data cannot be read.
     fn begin(
         &mut self,
         client: Option<usize>,
@@ -216,11 +219,11 @@ pub trait Objective: Send {
         seed: u64,
     ) -> Result<(), ObjectiveError>;
 
-    /// Overwrites `gradient` by that of the mean loss over a mini-batch at `w`; gives the loss, which may not be
-    /// finite.
+    /// Writes the gradient of a mini-batch's mean loss at `w` to `gradient`. Returns the loss, which may be
+    /// non-finite.
     ///
     /// # Errors
-    /// If the step fails.
+    /// Fails if the model cannot compute the step.
     fn gradient(&mut self, w: &[f32], batch: MiniBatch, gradient: &mut [f32]) -> Result<f64, ObjectiveError>;
 
     /// Announces a DP-SGD run. Until the next [`Self::open`], the seeds of private steps are secret.
@@ -231,14 +234,14 @@ pub trait Objective: Send {
         Ok(())
     }
 
-    /// Overwrites `sum` by the sum of the gradients of a mini-batch's examples at `w`, each clipped to the bound.
-    /// An example's gradient must not depend on the other examples, or on its position among them.
+    /// Writes to `sum` the sum of the per-example gradients at `w`, each clipped to the bound. An example's
+    /// gradient must not depend on the other examples, or on its position among them.
     ///
-    /// After `false`, [`ObjectiveError::Training`] or [`ObjectiveError::Data`], `sum` is discarded and the examples
-    /// are requested one at a time. Those that fail again count as zero.
+    /// After `false`, [`ObjectiveError::Training`] or [`ObjectiveError::Data`], `sum` is discarded and the
+    /// examples are requested one at a time. Those that fail again count as zero.
     ///
     /// # Errors
-    /// If the step fails, or the model does not tell gradients of single examples.
+    /// Fails if the step fails or the model does not provide per-example gradients.
     fn clipped_gradient(
         &mut self,
         _w: &[f32],
@@ -246,33 +249,34 @@ pub trait Objective: Send {
         _bound: RecordBound,
         _sum: &mut [f32],
     ) -> Result<bool, ObjectiveError> {
-        let text = "`dp_sgd` clips the gradient of each example, which this model does not tell";
+        let text = "`dp_sgd` clips the gradient of each example, but this model does not provide per-example gradients";
         Err(ObjectiveError::Model(text.into()))
     }
 
-    /// Shows other weights to the loss, by `show.NAME`, until the next local run.
+    /// Makes additional weight vectors (the algorithm's `show.NAME`) available to the loss until the next
+    /// local run.
     ///
     /// # Errors
-    /// If the model's loss looks at none.
+    /// Fails if the model's loss does not use additional weights.
     fn show(&mut self, _shown: &Vectors) -> Result<(), ObjectiveError> {
         Err(ObjectiveError::Model(
-            "the run's algorithm shows weights to the loss, and this model's looks at none".into(),
+            "the run's algorithm passes additional weights to the loss, but this model's loss does not accept them".into(),
         ))
     }
 
-    /// Memory that the model looks at, for the weights and the gradient of a local run. Weights and gradients that
-    /// lie there are not copied. `None`: there is none.
+    /// Returns storage for a local run's weights and gradient that the model accesses without copying, or
+    /// `None` if it has none.
     ///
     /// # Errors
-    /// If the model is gone.
+    /// Fails if the model's process has exited.
     fn memory(&mut self) -> Result<Option<[RunMemory; 2]>, ObjectiveError> {
         Ok(None)
     }
 
-    /// Metrics over a client's examples of a split at `w`.
+    /// Computes metrics at `w` on a client's examples of a split.
     ///
     /// # Errors
-    /// If the examples cannot be measured.
+    /// Fails if the examples cannot be evaluated.
     fn evaluate(
         &mut self,
         w: &[f32],
@@ -280,57 +284,57 @@ pub trait Objective: Send {
         split: Split,
     ) -> Result<Metrics, ObjectiveError>;
 
-    /// Class of each training example, for a data set that is divided among clients.
+    /// Returns the class of each training example, for partitioning the data set among clients.
     ///
     /// # Errors
-    /// If the model does not tell them.
+    /// Fails if the model does not provide labels.
     fn labels(&mut self) -> Result<Vec<u32>, ObjectiveError> {
-        Err(ObjectiveError::Data("this model does not tell the classes of its examples".into()))
+        Err(ObjectiveError::Data("this model does not provide the class labels of its examples".into()))
     }
 
-    /// Most threads that it computes with, if that is limited; the steps between its gradients keep to it, too.
+    /// Returns the model's thread limit, if it has one. The worker's optimiser steps use the same limit.
     fn threads(&self) -> Option<usize> {
         None
     }
 
-    /// Whether [`Self::walk`] does the steps of a local run, so that nobody asks for one gradient after the other.
+    /// Returns whether [`Self::walk`] can run all local steps, which avoids one request per gradient.
     fn can_walk(&mut self) -> bool {
         false
     }
 
-    /// Does the steps of a local run from `start` on.
+    /// Runs all steps of a local run inside the model, starting from the weights `start`.
     ///
     /// # Errors
-    /// If a step fails, `report` cancels, or the model leaves the steps to its caller.
+    /// Fails if a step fails, `report` cancels, or the model cannot run steps itself.
     fn walk(
         &mut self,
         _start: &[f32],
         _run: PlannedSteps<'_>,
         _report: Report<'_>,
     ) -> Result<Walked, ObjectiveError> {
-        Err(ObjectiveError::Training("this model does no steps by itself".into()))
+        Err(ObjectiveError::Training("this model cannot run local steps itself".into()))
     }
 
-    /// Does a whole local run by a loop of the model's own, from `w` and into it.
+    /// Runs the model's custom training loop, updating `w` in place.
     ///
     /// # Errors
-    /// If the loop fails, or the model has none.
+    /// Fails if the loop fails or the model has no custom loop.
     fn fit(&mut self, _w: &mut [f32], _run: Fit) -> Result<Fitted, ObjectiveError> {
-        Err(ObjectiveError::Training("this model has no training loop of its own".into()))
+        Err(ObjectiveError::Training("this model has no custom training loop".into()))
     }
 
-    /// Sets the buffers before the first step of a local run; models without buffers ignore it.
+    /// Sets the buffers before the first step of a local run. Models without buffers ignore the call.
     ///
     /// # Errors
-    /// If the model is gone.
+    /// Fails if the model's process has exited.
     fn put_buffers(&mut self, _buffers: &[f32]) -> Result<(), ObjectiveError> {
         Ok(())
     }
 
-    /// Buffers after the last step.
+    /// Returns the buffers after the last step.
     ///
     /// # Errors
-    /// If the model is gone.
+    /// Fails if the model's process has exited.
     fn take_buffers(&mut self) -> Result<Vec<f32>, ObjectiveError> {
         Ok(Vec::new())
     }

@@ -1,5 +1,6 @@
-//! Local runs that a model does by the run's own plan: all steps with one question. What a step does is the same as in
-//! `algorithms::local`, computed where the model's weights are.
+//! Local runs that a model executes itself, in one request, following the algorithm's plan.
+//!
+//! The steps match those of `algorithms::local`, but run where the model's weights are stored.
 
 use algorithms::{
     Vector, Vectors,
@@ -7,41 +8,41 @@ use algorithms::{
 };
 use serde_json::{Map, Value, json};
 
-/// Steps over mini-batches.
+/// A sequence of local steps for the model to execute.
 #[derive(Debug, Clone, Copy)]
 pub struct PlannedSteps<'a> {
-    /// Client of a simulation whose examples they are, as for [`super::Objective::begin`].
+    /// Index of the simulated client that owns the examples, as in [`super::Objective::begin`].
     pub client: Option<usize>,
-    /// Mini-batches by the numbers of their examples, one for each step.
+    /// Example indices of each step's mini-batch.
     pub batches: &'a [Vec<usize>],
-    /// Seed of what is random about them.
+    /// Seed for the random operations of the steps.
     pub seed: u64,
-    /// Rule of a step. Its offset is part of the weights that the run begins with.
+    /// The algorithm's step definition. Its offset is already included in the initial weights.
     pub plan: &'a LocalPlan,
     /// Learning rate and regularisation.
     pub size: StepSize,
 }
 
-/// End of a planned run.
+/// Result of executing `PlannedSteps`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Walked {
     /// Weights after the last step.
     pub end: Vec<f32>,
-    /// Mean loss; not finite if the run diverged.
+    /// Mean loss. It is non-finite if the run diverged.
     pub loss: f64,
-    /// Steps done: fewer than planned if the run diverged.
+    /// Number of completed steps, which is fewer than planned if the run diverged.
     pub steps: u32,
-    /// Vectors of the plan that changed, by the names of [`algorithms::local`].
+    /// Plan vectors that the steps updated, named as in [`algorithms::local`].
     pub carried: Vectors,
 }
 
-/// A plan as a model's process reads it.
+/// A plan encoded for a model's process.
 pub(super) struct PlanMessage<'a> {
-    /// Numbers by name.
+    /// Hyperparameters by name.
     pub(super) numbers: Value,
     /// Vectors by name.
     pub(super) vectors: Vec<(&'static str, &'a Vector)>,
-    /// Name of a vector that the process changes, and that of what the client keeps of it.
+    /// A vector that the process updates, as its protocol name and its name in the client state.
     pub(super) carried: Option<(&'static str, &'static str)>,
 }
 
@@ -88,7 +89,7 @@ impl<'a> PlanMessage<'a> {
             }
         }
         match &plan.update {
-            // Steps of one's own are never planned.
+            // Custom steps are never sent as a plan.
             Update::Sgd | Update::Own(_) => {}
             Update::Sparse { threshold } => put("threshold", json!(threshold)),
             Update::HeavyBall { momentum } => put("momentum", json!(momentum)),

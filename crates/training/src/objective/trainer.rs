@@ -1,9 +1,9 @@
-//! The local run of a model of somebody's own: the same examples in the same order, and the same steps, as for a
-//! built-in model.
+//! Local training of custom models, with the same example order and the same steps as for built-in models.
 
 use super::{
-    Anatomy, ClientData, Fit, Fitted, MiniBatch, Objective, ObjectiveError, PlannedSteps, RunMemory,
-    TensorInfo, Walked, private_steps::PrivateRecords,
+    Anatomy, ClientData, Fit, Fitted, Objective, ObjectiveError, PlannedSteps, RunMemory, TensorInfo, Walked,
+    micro_batches::{MicroBatches, StepRequest, gradient_of_parts},
+    private_steps::PrivateRecords,
 };
 use crate::{
     EvaluateJob, LocalNoise, LocalResult, Measured, Offer, Opened, Progress, Report, Scores, Share, Train,
@@ -23,15 +23,15 @@ use data::{Dataset, Split, partition};
 use spec::{ExternalModel, PartitionSpec, RunSpec};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Examples of a local run that are announced with one question.
+/// Maximum number of example indices sent in one request.
 const ANNOUNCED_MAX: usize = 1 << 20;
-/// Local runs that are begun again because the model's process ended, before the round is declined.
+/// Number of times a local run restarts after the model's process exits, before the round is declined.
 const RESTARTS: usize = 3;
 
-/// Trains a model of somebody's own on the worker's examples.
+/// Trains a custom model on the worker's examples.
 #[derive(Debug)]
 pub struct ObjectiveTrainer<O> {
-    /// Name under which runs find the model; `*`: any.
+    /// Name that runs use for the model. `*` matches any name.
     name: String,
     objective: O,
     /// Name of the worker.
@@ -42,23 +42,24 @@ pub struct ObjectiveTrainer<O> {
     run: Option<String>,
 }
 
-/// Model that the last run asked for.
+/// The model that is open for the most recent run.
 #[derive(Debug)]
 struct OpenModel {
     asked: ExternalModel,
     seed: u64,
     anatomy: Anatomy,
-    /// Buffers before any training, once they were needed.
+    /// Initial values of the buffers, cached on first use.
     first_buffers: Option<Vec<f32>>,
-    /// This worker's part of a data set that a run divides among workers, after the division and its seed.
+    /// Cached shard of a partitioned data set: the partition scheme, its seed and this worker's example
+    /// indices.
     part: Option<(PartitionSpec, u64, Vec<usize>)>,
     /// Clients on whose records the model has passed the DP-SGD trial; `None` is the worker itself.
     passed_trial: BTreeSet<Option<usize>>,
 }
 
 impl<O: Objective> ObjectiveTrainer<O> {
-    /// Offers the model under a name of run files, or to every run with a model of one's own (`*`), for the
-    /// worker `worker`.
+    /// Creates a trainer for `worker` that offers the model under `name`. The name `*` serves every run with
+    /// a custom model.
     pub fn new(name: &str, objective: O, worker: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -70,19 +71,19 @@ impl<O: Objective> ObjectiveTrainer<O> {
         }
     }
 
-    /// Trains on a part only where a run divides one data set among workers.
+    /// Sets the shard to train on when a run partitions one data set among workers.
     #[must_use]
     pub fn with_share(self, share: Option<Share>) -> Self {
         Self { share, ..self }
     }
 
-    /// Opens the run's model, unless it is open.
+    /// Opens the run's model, unless it is already open.
     ///
     /// # Errors
-    /// If it cannot be made, or differs from the run's.
+    /// Fails if the model cannot be built or differs from the run's.
     pub fn open_model(&mut self, spec: &RunSpec) -> Result<&Anatomy, TrainError> {
         let asked = spec.external().ok_or_else(|| {
-            let text = "this worker trains models of its owner's only; expected `model.kind = \"external\"`";
+            let text = "this worker trains only custom models; expected `model.kind = \"external\"`";
             TrainError::Model(text.into())
         })?;
         let is_open = self.objective.is_open()
@@ -103,12 +104,12 @@ impl<O: Objective> ObjectiveTrainer<O> {
         Ok(&opened.anatomy)
     }
 
-    /// The model, for questions that are no local run.
+    /// Returns the underlying model, for requests other than local runs.
     pub fn objective(&mut self) -> &mut O {
         &mut self.objective
     }
 
-    /// This worker's part of a divided data set, if the run divides one.
+    /// Returns the example indices of this worker's shard, if the run partitions the data set.
     fn part(&mut self, spec: &RunSpec) -> Result<Option<Vec<usize>>, TrainError> {
         let (Some(division), Some(share)) = (&spec.data.partition, self.share) else { return Ok(None) };
         let opened = self.opened.as_mut().expect("a part is asked for after the model was opened");
@@ -126,10 +127,10 @@ impl<O: Objective> ObjectiveTrainer<O> {
         Ok(part)
     }
 
-    /// Does a client's local run; one that a process's end interrupts begins again.
+    /// Performs a client's local run, restarting it if the model's process exits.
     ///
     /// # Errors
-    /// Those of [`Train::train`].
+    /// Same as [`Train::train`].
     pub fn train_client(
         &mut self,
         job: &TrainJob,
@@ -146,7 +147,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
                 }
                 Err(TrainAttempt::Gone(text)) => {
                     restarts += 1;
-                    tracing::warn!(round = job.round, text, "the local run begins again");
+                    tracing::warn!(round = job.round, text, "restarting the local run");
                 }
             }
         }
@@ -169,7 +170,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
         if job.spec.local.accumulate > 1 && !matches!(job.plan.probe, Probe::Here | Probe::Fixed(_)) {
             let kind = &job.spec.algorithm.kind;
             let text = format!(
-                "`{kind}` asks twice for a batch, which must then be whole; leave `local.accumulate` out"
+                "`{kind}` computes two gradients per batch, so batches cannot be split; remove `local.accumulate`"
             );
             return Err(TrainError::Model(text).into());
         }
@@ -218,10 +219,10 @@ impl<O: Objective> ObjectiveTrainer<O> {
         Ok(())
     }
 
-    /// Measures a model on held-out examples of a client.
+    /// Evaluates a model on a client's held-out examples.
     ///
     /// # Errors
-    /// Those of [`Train::evaluate`].
+    /// Same as [`Train::evaluate`].
     pub fn measure_client(
         &mut self,
         job: &EvaluateJob,
@@ -232,8 +233,8 @@ impl<O: Objective> ObjectiveTrainer<O> {
         Ok(self.objective.evaluate(&job.model, client, Split::Test)?.into())
     }
 
-    /// Sets the buffers of the open model for a client. Without any, a worker's stay as its last run left them, and a
-    /// simulated client's are the first ones, since its process serves others, too.
+    /// Sets the open model's buffers for a client. If none are given, a worker keeps those from its last run.
+    /// A simulated client gets the initial buffers, because its process also serves other clients.
     fn put_buffers(
         &mut self,
         buffers: Option<&Vector>,
@@ -263,7 +264,7 @@ impl<O: Objective> ObjectiveTrainer<O> {
 /// Why an attempt at a local run failed.
 #[derive(Debug)]
 enum TrainAttempt {
-    /// The model's process ended: the run can be begun again.
+    /// The model's process exited, so the run can be retried.
     Gone(String),
     Failed(TrainError),
 }
@@ -294,7 +295,7 @@ impl From<ObjectiveError> for TrainError {
     }
 }
 
-/// Local run under way.
+/// A local run of a custom model in progress.
 struct ObjectiveRun<'a, O> {
     objective: &'a mut O,
     job: &'a TrainJob,
@@ -303,7 +304,7 @@ struct ObjectiveRun<'a, O> {
 }
 
 impl<O: Objective> ObjectiveRun<'_, O> {
-    /// Mini-batches of an epoch, as numbers in the data set.
+    /// Returns an epoch's mini-batches as indices into the data set.
     fn epoch(&self, epoch: u64) -> Vec<Vec<usize>> {
         let job = self.job;
         let mut order = batch_order(job, seed::word(self.client.name), self.examples, epoch);
@@ -320,15 +321,18 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         self.objective.begin(self.client.number, batches, seed)
     }
 
-    /// Threads for the steps: the model's; if it names none, one for a simulated client and all for a worker.
+    /// Returns the thread limit for optimiser steps. It is the model's limit if it has one. Otherwise a
+    /// simulated client gets one thread and a worker gets all.
     fn cores(&self) -> Cores {
         let unnamed = || if self.client.number.is_some() { 1 } else { rayon::current_num_threads() };
         Cores(self.objective.threads().unwrap_or_else(unnamed))
     }
 
-    /// Memory for weights and gradient. The model looks at one place for each and overwrites the gradient with every
-    /// answer. So a rule that takes gradients elsewhere, too, keeps its weights apart, and mini-batches that are
-    /// computed in parts are added up apart.
+    /// Chooses the storage for the weights and the gradient.
+    ///
+    /// The model has one shared slot for each and overwrites the gradient on every response. The weights
+    /// therefore need private storage if the algorithm also takes gradients at other points. The gradient
+    /// needs it if mini-batches are accumulated in parts.
     fn memory(&mut self) -> Result<[RunMemory; 2], ObjectiveError> {
         let job = self.job;
         let own = || RunMemory::Own(vec![0.0; job.model.len()]);
@@ -342,7 +346,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         let job = self.job;
         let due = steps_due(&job.spec, job.round, self.examples);
         let is_short = due as usize * job.spec.batch(job.round) <= ANNOUNCED_MAX;
-        // The process knows no steps of a rule of one's own: it is asked for gradients.
+        // The process cannot run a custom algorithm's steps, so it is only asked for gradients.
         let is_known = !matches!(job.plan.update, Update::Own(_));
         if is_short && is_known && job.spec.local.accumulate <= 1 && self.objective.can_walk() {
             return self.walk(due, report);
@@ -363,12 +367,12 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         for epoch in 0.. {
             let mut batches = self.epoch(epoch);
             batches.truncate((due - done) as usize);
-            let parts = MicroBatches::of(&batches, job.spec.local.accumulate);
+            let parts = MicroBatches::new(&batches, job.spec.local.accumulate);
             self.begin(epoch, &parts.examples)?;
             for number in 0..parts.of_batch.len() {
                 let mut passes = 0;
                 loss += local_steps.step_on(&cores, |w, gradient| {
-                    let step = Step { number, again: passes > 0 };
+                    let step = StepRequest { number, again: passes > 0 };
                     passes += 1;
                     gradient_of_parts(&mut *self.objective, &parts, step, w, gradient)
                 })?;
@@ -388,7 +392,7 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         Ok(finished(job, run, self.examples, loss / f64::from(due))?)
     }
 
-    /// Weights before the first step.
+    /// Returns the weights before the first step.
     fn start(&self) -> Vec<f32> {
         let mut start = self.job.model.as_ref().clone();
         if let Some(offset) = &self.job.plan.offset {
@@ -397,12 +401,12 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         start
     }
 
-    /// Mini-batches of all epochs.
+    /// Returns the first `due` mini-batches, across epochs.
     fn batches(&self, due: u32) -> Vec<Vec<usize>> {
         (0..).flat_map(|epoch| self.epoch(epoch)).take(due as usize).collect()
     }
 
-    /// All steps at once, by the model itself.
+    /// Has the model execute all steps in one request.
     fn walk(self, due: u32, report: Report<'_>) -> Result<LocalResult, TrainAttempt> {
         let job = self.job;
         let is_moved = job.plan.offset.is_some();
@@ -432,7 +436,8 @@ impl<O: Objective> ObjectiveRun<'_, O> {
         Ok(finished(job, run, self.examples, loss)?)
     }
 
-    /// A training loop of the model's own, between the weights that the rule begins and ends with.
+    /// Runs the model's custom training loop. The algorithm only sets the initial weights and uses the final
+    /// ones.
     fn fit(mut self) -> Result<LocalResult, TrainAttempt> {
         let job = self.job;
         job.spec.check_own_loop().map_err(|error| TrainError::Model(error.to_string()))?;
@@ -450,66 +455,17 @@ impl<O: Objective> ObjectiveRun<'_, O> {
     }
 }
 
-/// Mini-batches as they are announced: each in so many parts, whose gradients are added up.
-struct MicroBatches {
-    examples: Vec<Vec<usize>>,
-    of_batch: Vec<std::ops::Range<usize>>,
-}
-
-impl MicroBatches {
-    fn of(batches: &[Vec<usize>], accumulate: usize) -> Self {
-        let mut examples = Vec::new();
-        let mut of_batch = Vec::new();
-        for batch in batches {
-            let from = examples.len();
-            let size = batch.len().div_ceil(accumulate.max(1)).max(1);
-            examples.extend(batch.chunks(size).map(<[usize]>::to_vec));
-            of_batch.push(from..examples.len());
-        }
-        Self { examples, of_batch }
-    }
-}
-
-/// Overwrites `gradient` by that of the mean loss over a mini-batch, whose parts are computed one after the other;
-/// gives the loss.
-fn gradient_of_parts(
-    objective: &mut impl Objective,
-    parts: &MicroBatches,
-    step: Step,
-    w: &[f32],
-    gradient: &mut [f32],
-) -> Result<f64, ObjectiveError> {
-    let range = parts.of_batch[step.number].clone();
-    if range.len() == 1 {
-        return objective.gradient(w, MiniBatch { number: range.start, again: step.again }, gradient);
-    }
-    let total: usize = parts.examples[range.clone()].iter().map(Vec::len).sum();
-    let mut loss = 0.0;
-    let mut part = vec![0.0; gradient.len()];
-    gradient.fill(0.0);
-    for number in range {
-        let share = parts.examples[number].len() as f64 / total as f64;
-        loss += share * objective.gradient(w, MiniBatch { number, again: step.again }, &mut part)?;
-        axpy(gradient, share as f32, &part);
-    }
-    Ok(loss)
-}
-
-/// Step of an epoch, and whether its gradient is asked for a second time.
-#[derive(Clone, Copy)]
-struct Step {
-    number: usize,
-    again: bool,
-}
-
-/// Seed of the random draws of an epoch's batches, below 2^52: a model's process may be written in any language.
+/// Returns the seed for an epoch's batches. It is below 2^52, so that a process in any language can represent
+/// it exactly.
 fn epoch_seed(job: &TrainJob, worker: u64, epoch: u64) -> u64 {
     seed::derive(job.spec.seed, "examples", &[job.round, worker, epoch]) >> 12
 }
 
 fn mean_loss(metrics: &Metrics) -> Result<f64, ObjectiveError> {
     metrics.value(LOSS).ok_or_else(|| {
-        ObjectiveError::Model("the rule weighs workers by `loss`, which this model does not measure".into())
+        ObjectiveError::Model(
+            "the algorithm weights workers by `loss`, which this model does not measure".into(),
+        )
     })
 }
 

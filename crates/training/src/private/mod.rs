@@ -1,5 +1,7 @@
-//! Protects the uploads of a private run: all vectors of an upload are shortened together; where the worker
-//! is not to trust the coordinator either, it adds the noise itself.
+//! Applies differential privacy to uploads.
+//!
+//! All vectors of an upload are clipped jointly. If the coordinator is not trusted, the worker also adds the
+//! noise.
 
 use super::{ShareMaker, TrainError, steps::StepNoise};
 use algorithms::{Algorithm, Vectors};
@@ -16,24 +18,27 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// Noise that holds against the coordinator, too, and what it costs a worker: on its steps (DP-SGD), on its uploads
-/// (local privacy), or in shares under masks. A function of the run file and the model, so that nobody can ask for less
+/// The noise that a worker adds to protect its data even from the coordinator, and the privacy cost of that
 /// noise.
+///
+/// The noise goes on each step (DP-SGD), on each upload (local privacy), or into masked noise shares. The
+/// plan depends only on the run file and the model, so the coordinator cannot request less noise.
 #[derive(Debug)]
 pub struct PrivacyPlan {
     spec: PrivacySpec,
     numbers: NoisePlan,
     facts: RunFacts,
-    /// Samplers by variance: a table takes longer to make than many a round.
+    /// Cached samplers by variance. Building a sampler's table can take longer than a round.
     samplers: Mutex<BTreeMap<NonZeroU64, Arc<Sampler>>>,
     shorts: Mutex<BTreeMap<NonZeroU64, Arc<Short>>>,
 }
 
 impl PrivacyPlan {
-    /// Derives the plan of a run, for a model of `length` scalars; `None`: its workers pay for nothing.
+    /// Derives a run's plan for a model with `length` parameters. Returns `None` if the run does not charge
+    /// the workers' privacy budgets.
     ///
     /// # Errors
-    /// If no noise keeps the promise, or no theorem covers it.
+    /// Fails if no noise level meets the privacy guarantee, or no theorem covers the configuration.
     pub fn of(spec: &RunSpec, algorithm: &dyn Algorithm, length: usize) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = spec.privacy.as_ref().filter(|_| spec.charges_workers()) else {
             return Ok(None);
@@ -49,37 +54,38 @@ impl PrivacyPlan {
         }))
     }
 
-    /// Privacy section of the run file.
+    /// Returns the `[privacy]` section of the run file.
     pub fn spec(&self) -> &PrivacySpec {
         &self.spec
     }
 
-    /// NoisePlan that keep the promise.
+    /// Returns the noise parameters that meet the privacy guarantee.
     pub fn numbers(&self) -> &NoisePlan {
         &self.numbers
     }
 
-    /// Privacy cost of one round for a worker.
+    /// Returns the privacy cost of one round for a worker.
     ///
     /// # Panics
-    /// Never: every plan of such a run has it.
+    /// Never panics, because every plan that charges workers has a cost.
     pub fn cost(&self) -> &Event {
-        // Who sees no more than the sum of noise shares sees what all others do.
+        // With noise shares the coordinator sees only the sum, so the cost is the same as for any other
+        // observer.
         let cost = self.numbers.own.as_ref().or(self.numbers.each_round.as_ref());
         cost.expect("workers that add noise pay for it")
     }
 
-    /// Elements of what is clipped as one.
+    /// Returns the number of elements that are clipped jointly.
     pub(super) fn dimensions(&self) -> NonZeroU64 {
         self.facts.parameters
     }
 
-    /// Whether a worker's noise is enough by itself, and not only with the shares of others.
+    /// Returns whether a worker's noise is sufficient without the noise shares of other workers.
     pub fn is_alone(&self) -> bool {
         self.spec.mechanism().is_local()
     }
 
-    /// Whether the noise is on each step and not on the upload.
+    /// Returns whether noise is added to each step (DP-SGD) instead of the upload.
     pub fn noises_steps(&self) -> bool {
         self.spec.mechanism() == MechanismKind::DpSgd
     }
@@ -93,7 +99,7 @@ impl PrivacyPlan {
         Ok(Arc::clone(samplers.entry(variance).or_insert(Arc::new(made))))
     }
 
-    /// Sampler of the noise on steps: by 32 bits a draw, if the variance allows it.
+    /// Returns the sampler for step noise. It uses 32 random bits per sample if the variance allows.
     pub(super) fn step_noise(&self, variance: NonZeroU64) -> Result<StepNoise, TrainError> {
         let mut shorts = self.shorts.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(short) = shorts.get(&variance) {
@@ -104,7 +110,7 @@ impl PrivacyPlan {
     }
 }
 
-/// A privacy plan and the secret key from which one local run draws its noise.
+/// A privacy plan and the secret key that generates the noise of one local run.
 #[derive(Debug, Clone)]
 pub struct LocalNoise {
     plan: Arc<PrivacyPlan>,
@@ -112,12 +118,12 @@ pub struct LocalNoise {
 }
 
 impl LocalNoise {
-    /// Joins a plan with a key that no other local run may ever have.
+    /// Combines a plan with a key. The key must never be used for another local run.
     pub fn new(plan: Arc<PrivacyPlan>, key: Key) -> Self {
         Self { plan, key }
     }
 
-    /// The plan.
+    /// Returns the privacy plan.
     pub fn plan(&self) -> &PrivacyPlan {
         &self.plan
     }
@@ -126,12 +132,12 @@ impl LocalNoise {
         &self.key
     }
 
-    /// Protection that an upload needs before it leaves, for a model with these layers.
+    /// Returns the protection to apply to an upload of a model with these layer lengths.
     pub fn protection<'a>(&'a self, layers: &'a [usize]) -> UploadProtection<'a> {
         if self.plan.noises_steps() { UploadProtection::Open } else { UploadProtection::Noised(self, layers) }
     }
 
-    /// Shortens an upload and adds noise to all of it. One that has no norm counts as zero.
+    /// Clips an upload and adds noise to every element. An upload with non-finite values is treated as zero.
     fn noise(&self, upload: &mut Vectors, layers: &[usize]) -> Result<(), TrainError> {
         let PrivacyPlan { spec, numbers, facts, .. } = self.plan();
         let grid = Grid::new(spec.clip_norm(), facts.parameters).map_err(failed)?;
@@ -157,36 +163,37 @@ impl LocalNoise {
     }
 }
 
-/// Protection of an upload before it leaves.
+/// Clipping and noise to apply to an upload before it is sent.
 #[derive(Debug, Clone, Copy)]
 pub enum UploadProtection<'a> {
-    /// No protection: nothing is promised, or the upload was made of steps that are noised.
+    /// No processing. Either the run is not private, or the steps already had noise.
     Open,
-    /// Shortened to this norm, each of the layers by itself if there are any; the coordinator adds the noise.
+    /// Clip to this norm, per layer if layer lengths are given. The coordinator adds the noise.
     Clipped(ClipNorm, &'a [usize]),
-    /// Shortened and noised.
+    /// Clip and add noise locally.
     Noised(&'a LocalNoise, &'a [usize]),
-    /// Turned into integers with a share of the noise.
+    /// Encode as integers and add this client's share of the noise.
     Shared {
-        /// Maker of the integers.
+        /// Encoder that adds the noise share.
         maker: &'a ShareMaker,
-        /// A secret of this upload alone.
+        /// Secret key that is used only for this upload.
         key: &'a ReleaseKey,
-        /// The round, for its rotation.
+        /// Round number, which selects the random rotation.
         round: u64,
     },
 }
 
 impl UploadProtection<'_> {
-    /// Whether nobody may learn that a local run failed: it is a fact about the data.
+    /// Returns whether a failed local run must be hidden, because a failure reveals information about the
+    /// data.
     pub(super) fn hides_failure(self) -> bool {
         matches!(self, Self::Noised(..) | Self::Shared { .. })
     }
 
-    /// Protects the upload.
+    /// Applies the protection to `upload` in place.
     ///
     /// # Errors
-    /// If the upload cannot be shortened, or the noise is out of the sampler's bounds.
+    /// Fails if the upload cannot be clipped or the noise is outside the sampler's range.
     pub fn close(self, upload: &mut Vectors) -> Result<(), TrainError> {
         match self {
             Self::Open => Ok(()),
@@ -197,14 +204,14 @@ impl UploadProtection<'_> {
     }
 }
 
-/// A key from the operating system.
+/// Generates a secret key from the operating system's random source.
 ///
 /// # Errors
-/// If it gives no randomness.
+/// Fails if the random source is unavailable.
 pub fn draw_key() -> Result<Key, TrainError> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|error| {
-        TrainError::Training(format!("the operating system gives no randomness for the noise: {error}"))
+        TrainError::Training(format!("the operating system cannot provide randomness for the noise: {error}"))
     })?;
     Ok(Key::new(bytes))
 }
@@ -213,12 +220,14 @@ pub(super) fn failed(error: impl std::fmt::Display) -> TrainError {
     TrainError::Training(format!("privacy: {error}"))
 }
 
-/// Shortens an upload, all of its vectors as one, to at most `norm`, on the integer grid that the
-/// coordinator checks it against. With `layers`, the lengths of what each vector consists of, each layer of
-/// each vector is shortened by itself, to `norm / √(their number)`.
+/// Clips all vectors of an upload jointly to at most `norm`, on the integer grid that the coordinator
+/// validates against.
+///
+/// If `layers` lists the layer lengths, each layer of each vector is instead clipped separately to `norm /
+/// √k`, where `k` is the total number of these parts.
 ///
 /// # Errors
-/// If an element is not finite, or a vector has another length than its layers.
+/// Fails if an element is not finite or a vector's length differs from the sum of the layer lengths.
 pub fn clip_upload(upload: &mut Vectors, norm: ClipNorm, layers: &[usize]) -> Result<(), TrainError> {
     let failed = |error: &dyn std::fmt::Display| TrainError::Training(format!("clipping: {error}"));
     let length = upload.values().map(|vector| vector.len() as u64).sum();
@@ -233,9 +242,7 @@ pub fn clip_upload(upload: &mut Vectors, norm: ClipNorm, layers: &[usize]) -> Re
     let share = grid.share(groups);
     for mut rest in parts {
         if rest.len() != layers.iter().sum::<usize>() {
-            return Err(failed(
-                &"a vector has another length than the model, whose layers are clipped apart",
-            ));
+            return Err(failed(&"per-layer clipping needs every vector to have the model's length"));
         }
         for length in layers {
             let (layer, others) = rest.split_at_mut(*length);
@@ -246,7 +253,7 @@ pub fn clip_upload(upload: &mut Vectors, norm: ClipNorm, layers: &[usize]) -> Re
     Ok(())
 }
 
-/// Whether a run clips the layers of a model apart.
+/// Returns whether a run uses per-layer clipping.
 pub fn clips_layers(spec: &RunSpec) -> bool {
     spec.privacy.as_ref().is_some_and(|privacy| privacy.clipping() == Clipping::PerLayer)
 }

@@ -1,5 +1,5 @@
-//! Noise on workers: that it is what was promised, that an audit finds it when it is not, and that nothing
-//! else of the data shows.
+//! Tests that worker-side noise meets its guarantee, that an audit detects broken mechanisms, and that
+//! nothing else about the data leaks.
 
 use super::super::*;
 use super::*;
@@ -35,14 +35,14 @@ fn plan(spec: &RunSpec, length: usize) -> Arc<PrivacyPlan> {
     Arc::new(PrivacyPlan::of(spec, algorithm.as_ref(), length).unwrap().unwrap())
 }
 
-/// A key that no other number gives.
+/// Returns a distinct key for each number.
 fn key(number: u64) -> Key {
     let mut bytes = [7; 32];
     bytes[..8].copy_from_slice(&number.to_le_bytes());
     Key::new(bytes)
 }
 
-/// Records of two features: bystanders, and a canary whose first feature is `canary`.
+/// Builds records with two features: five ordinary records and a canary whose first feature is `canary`.
 fn records(canary: f32) -> Dataset {
     let mut values = vec![canary, 0.0];
     for i in 0..5_u8 {
@@ -57,7 +57,7 @@ fn model(data: &Dataset) -> Model {
     Model::new(&spec::ModelSpec::Linear {}, data.info()).unwrap()
 }
 
-/// Attacks a mechanism that claims multiplier 1 at norm 1 and has `z` at norm `clip`.
+/// Audits a mechanism that claims multiplier 1 at norm 1 but uses multiplier `z` at norm `clip`.
 fn audit(kind: &str, score: Score, clip: f64, z: f64) -> Distinguished {
     let data = records(1.0);
     let spec = spec(kind, clip, z, "");
@@ -69,10 +69,10 @@ fn audit(kind: &str, score: Score, clip: f64, z: f64) -> Distinguished {
     distinguish(&all(true), &all(false), 1e-5, Probability::new(0.99).unwrap()).unwrap()
 }
 
-/// Score that the attacker gives a release, in the direction in which the two data sets differ.
+/// The attacker's test statistic: a release projected onto the direction in which the two data sets differ.
 type Score = fn(bool, &LocalNoise) -> f64;
 
-/// One gradient of DP-SGD; without the canary its record counts as zero.
+/// Scores one DP-SGD gradient. Without the canary, its record counts as zero.
 fn score_of_step(with: bool, private: &LocalNoise) -> f64 {
     let data = records(if with { 1e4 } else { f32::NAN });
     let model = model(&data);
@@ -84,7 +84,8 @@ fn score_of_step(with: bool, private: &LocalNoise) -> f64 {
     grad.iter().zip(&direction).map(|(g, u)| f64::from(g * u)).sum()
 }
 
-/// An upload under local privacy: one of two opposite ones, both too long.
+/// Scores an upload under local privacy. The two possible uploads are opposite, and both exceed the clipping
+/// norm.
 fn score_of_upload(with: bool, private: &LocalNoise) -> f64 {
     let value = if with { 4.0 } else { -4.0 };
     let mut upload = Vectors::from([("delta".to_owned(), Arc::new(vec![value, 0.0, 0.0, 0.0, 0.0, 0.0]))]);
@@ -94,7 +95,7 @@ fn score_of_upload(with: bool, private: &LocalNoise) -> f64 {
 
 #[test]
 fn an_audit_passes_the_mechanisms_and_catches_broken_ones() {
-    // One record moves the sum by the norm, a client that is replaced by twice the norm.
+    // Zeroing one record moves the sum by the norm. Replacing a client moves it by twice the norm.
     for (kind, score, mu) in
         [("dp_sgd", score_of_step as Score, 1.0), ("local_gaussian", score_of_upload as Score, 2.0)]
     {
@@ -103,7 +104,7 @@ fn an_audit_passes_the_mechanisms_and_catches_broken_ones() {
         assert!(!refutes(sound, claimed) && sound.mu > 0.7 * mu, "{sound:?}");
         let half_noise = audit(kind, score, 1.0, 0.5);
         assert!(refutes(half_noise, claimed), "{half_noise:?}");
-        // The noise that is right for norm 1, on contributions that are clipped at 3.
+        // Noise calibrated for norm 1, applied to contributions that are clipped at 3.
         let no_clip = audit(kind, score, 3.0, 1.0 / 3.0);
         assert!(refutes(no_clip, claimed), "{no_clip:?}");
     }
@@ -111,7 +112,7 @@ fn an_audit_passes_the_mechanisms_and_catches_broken_ones() {
 
 #[test]
 fn the_noise_on_a_step_has_the_deviation_that_is_paid_for() {
-    // The first deviation is drawn by 32 bits, the second is too wide for them.
+    // The first multiplier uses the 32-bit sampler. The second is too large for it.
     for multiplier in [3.0, 300.0] {
         let data = records(f32::NAN);
         let spec = spec("dp_sgd", 0.5, multiplier, "");
@@ -133,13 +134,13 @@ fn the_noise_on_a_step_has_the_deviation_that_is_paid_for() {
                 count += 1.0;
             }
         }
-        // σ = z · C / n; 6,000 draws are within 5 % of it at five sigma.
+        // σ = z · C / n. With 6,000 samples, 5 % is a five-sigma tolerance.
         let deviation = (squares / count).sqrt();
         assert!((deviation / (multiplier * 0.5 / 6.0) - 1.0).abs() < 0.05, "{deviation}");
     }
 }
 
-/// On two threads of the engine shards are noised side by side.
+/// With two engine threads, shards receive their noise in parallel.
 #[test]
 fn steps_of_several_shards_are_the_same_on_any_threads() {
     let data = Source::Digits { train: 90, test: 10, seed: 1 }.load(Split::Train, 80).unwrap();
@@ -159,7 +160,7 @@ fn steps_of_several_shards_are_the_same_on_any_threads() {
 
 #[test]
 fn records_are_drawn_at_their_rate_and_the_denominator_stays() {
-    // With little noise a step is the sum of those who were drawn over q·n.
+    // With little noise, a step is the sum of the sampled gradients divided by q·n.
     let sampling = "sampling={kind='poisson',rate=0.25}\n";
     let spec = spec("dp_sgd", 1.0, 0.05, sampling);
     let data = Source::Digits { train: 40, test: 10, seed: 1 }.load(Split::Train, 80).unwrap();
@@ -243,7 +244,7 @@ fn a_local_run_is_a_function_of_its_secret_and_tells_no_loss() {
     let mut job = job(&spec, Some(LocalNoise::new(Arc::clone(&plan), key(1))), model.initial(3));
     job.plan.start_loss = true;
     let refused = local_run(&model, &data, &job, "w", &mut |_| ControlFlow::Continue(())).unwrap_err();
-    assert!(refused.to_string().contains("does not pay for"), "{refused}");
+    assert!(refused.to_string().contains("does not protect"), "{refused}");
 }
 
 #[test]
@@ -267,7 +268,7 @@ fn a_failed_run_under_local_privacy_looks_like_any_other() {
     );
     assert!(zero["delta"].iter().all(|x| *x != 0.0 && x.is_finite()));
     assert_ne!(finish(Ok(run(0.6)), private.protection(&[])).unwrap().upload, zero);
-    // A coordinator that is trusted may be told.
+    // A failure may be reported to a trusted coordinator.
     assert!(finish(failed(), UploadProtection::Open).is_err());
     let cancelled = finish(Err(TrainError::Cancelled), private.protection(&[]));
     assert_eq!(cancelled.unwrap_err(), TrainError::Cancelled);
@@ -307,5 +308,5 @@ fn layers_are_shortened_apart_and_keep_to_the_norm_together() {
     let grid = Grid::new(norm, NonZeroU64::new(5).unwrap()).unwrap();
     assert!(grid.check(&[&apart["delta"]]).is_ok());
     let error = clip_upload(&mut two(), norm, &[2, 2]).unwrap_err().to_string();
-    assert!(error.contains("another length"), "{error}");
+    assert!(error.contains("the model's length"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! A worker's round with a model whose forward pass moves buffers: what it trains with, sends and keeps.
+//! Tests which buffers a worker trains with, uploads and stores when the model's forward pass updates them.
 
 use algorithms::{
     Algorithm, MODEL, Vector, Vectors,
@@ -16,7 +16,7 @@ const RUN: &str = "name='b'\nrounds=2\n[model]\nkind='external'\nname='cnn'\nten
 /// Buffers before the first round.
 const FIRST: [f32; 2] = [0.0, 1.0];
 
-/// A model whose buffers go up by one in each step, in two steps.
+/// Trains for two steps with a model whose buffers increase by one in each step.
 fn trained(job: &TrainJob) -> Result<LocalResult, TrainError> {
     let size = StepSize { lr: job.lr, weight_decay: 0.0, clip: None, compat: false };
     let mut local_steps = LocalSteps::new(&job.model, &job.plan, size);
@@ -35,7 +35,7 @@ fn trained(job: &TrainJob) -> Result<LocalResult, TrainError> {
     Ok(LocalResult { run, examples: 4, loss: 0.0 })
 }
 
-/// The run, its server and what a worker with that client state makes of a round.
+/// Runs one client round from `state`. Returns the algorithm and the prepared upload.
 fn round(sections: &str, state: &Vectors) -> (Box<dyn Algorithm>, Outgoing) {
     let spec = Arc::new(RunSpec::from_toml(&[RUN, sections].concat()).expect("a run file"));
     let tensors = spec.external().expect("a model of somebody's own").tensors.clone();
@@ -81,7 +81,7 @@ fn a_worker_keeps_its_own_normalisation() {
     assert_eq!(values(&sent.next[OWN_BUFFERS]), [3.0]);
     let (_, again) = round("[personal]\ntensors=['*.var','bn.weight']\n", &sent.next);
     assert_eq!(values(&again.next[OWN_BUFFERS]), [5.0], "and goes on from there");
-    // FedBN: nothing of the buffers travels.
+    // FedBN: the buffers are not uploaded.
     let (_, first) = round("[personal]\ntensors=['bn.*']\n", &Vectors::new());
     let (_, second) = round("[personal]\ntensors=['bn.*']\n", &first.next);
     assert_eq!(second.payload.keys().collect::<Vec<_>>(), ["delta"]);

@@ -1,7 +1,8 @@
-//! The built-in LeNet and the same in PyTorch, at the other end of a socket: every algorithm moves both alike.
+//! Tests that every algorithm trains the built-in LeNet and a PyTorch LeNet in a subprocess to the same
+//! weights.
 //!
-//! Needs Python with PyTorch: `STARLING_PYTHON`, or the environment that `.ci/run` makes. Without one the tests say
-//! so and pass, unless `STARLING_PYTHON_NEEDED=1`.
+//! Requires Python with PyTorch, from `STARLING_PYTHON` or the environment that `.ci/run` creates. Without it
+//! the tests are skipped, unless `STARLING_PYTHON_NEEDED=1`.
 
 use algorithms::{
     Algorithm, MODEL, RoundFacts, Vector, Vectors,
@@ -34,7 +35,7 @@ use training::{
 const EXAMPLES: usize = 60;
 const WORKERS: [&str; 2] = ["site-1", "site-2"];
 
-/// Python with PyTorch, if there is one.
+/// Finds a Python interpreter that has PyTorch.
 fn python() -> Option<PathBuf> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
     let made = root.join("target/python/bin/python");
@@ -58,7 +59,8 @@ struct Bed {
 
 impl Bed {
     fn new() -> Self {
-        // Noise has no equal neighbours, among which a last bit would decide whose gradient a pooling layer takes.
+        // Use random pixels. With equal neighbours, a rounding error would decide which input of a pooling
+        // layer gets the gradient.
         let info = DataInfo::Images { channels: 1, height: 28, width: 28, classes: 10 };
         let data = Dataset::of_noise(&info, EXAMPLES);
         let engine = Model::new(&spec::ModelSpec::Lenet {}, data.info()).expect("a LeNet");
@@ -70,7 +72,8 @@ impl Bed {
         bed
     }
 
-    /// `[model]` of a run that lists tensors in the engine's order, which is not PyTorch's.
+    /// Returns a `[model]` section that lists the tensors in the engine's order, which differs from
+    /// PyTorch's.
     fn own_lenet(&self) -> String {
         let tensors = serde_json::to_string(&self.engine.named_shapes()).expect("names and shapes");
         format!("kind='external'\nname='lenet'\ntensors={tensors}")
@@ -80,7 +83,7 @@ impl Bed {
         self.process_with(python, worker, None)
     }
 
-    /// `more`: a variable for the process.
+    /// Starts the model's process with `more` as an additional environment variable.
     fn process_with(
         &self,
         python: &Path,
@@ -103,9 +106,9 @@ impl Bed {
     }
 }
 
-/// A run of three rounds of four steps.
+/// Builds a run with three rounds of four steps.
 fn run_file(kind: &str, model: &str) -> Arc<RunSpec> {
-    // FedAdagrad's first step divides by little more than `tau`, and would enlarge the last bits a
+    // FedAdagrad's first step divides by little more than `tau`, which would amplify rounding errors a
     // hundredfold.
     let keys = if kind == "fedadagrad" { "tau=0.1" } else { "" };
     let text = format!(
@@ -117,7 +120,7 @@ fn run_file(kind: &str, model: &str) -> Arc<RunSpec> {
 
 type Engine<'a> = dyn FnMut(&str, &TrainJob) -> Result<training::LocalResult, TrainError> + 'a;
 
-/// Model and client states after all rounds.
+/// Runs all rounds and returns the final model and client states.
 fn federation(spec: &Arc<RunSpec>, bed: &Bed, train: &mut Engine<'_>) -> (Vector, Vec<Vectors>) {
     let mut algorithm = spec.algorithm.make().expect("a rule");
     let shapes: Vec<Vec<usize>> = bed.engine.named_shapes().into_iter().map(|(_, shape)| shape).collect();
@@ -179,7 +182,8 @@ fn go(_: training::Progress) -> ControlFlow<()> {
 
 #[test]
 fn every_algorithm_moves_a_pytorch_model_as_the_built_in_one() {
-    // The process takes all steps by itself if its tensors lie as the run's; otherwise it is asked for each gradient.
+    // The process runs all steps itself only if its tensor order matches the run's. Otherwise it is asked for
+    // each gradient.
     agree(None);
 }
 
@@ -188,7 +192,8 @@ fn every_algorithm_moves_a_pytorch_model_that_takes_all_steps_at_once() {
     agree(Some(("SORTED", "1")));
 }
 
-/// Compares all rules; `more`: a variable for the processes.
+/// Compares the two models under every algorithm. `more` is an additional environment variable for the
+/// processes.
 fn agree(more: Option<(&str, &str)>) {
     let Some(python) = python() else { return };
     let bed = Bed::new();
@@ -235,7 +240,7 @@ fn private_steps_are_those_of_the_built_in_model() {
             let spec = Arc::new(RunSpec::from_toml(&text).expect("a run file"));
             let algorithm = spec.algorithm.make().expect("a rule");
             let plan = PrivacyPlan::of(&spec, algorithm.as_ref(), bed.engine.parameters()).expect("a plan");
-            // The same draws and the same noise for both.
+            // Both models use the same record samples and the same noise.
             let private = LocalNoise::new(Arc::new(plan.expect("noise on steps")), Key::new([3; 32]));
             let plan = algorithms::local::LocalPlan::default();
             let model = Arc::clone(&model);

@@ -1,5 +1,5 @@
-//! pFedPT against an independent float64 reference (`fixtures/pfedpt.py`): a worker's two rounds of prompt and
-//! network, and nothing of the prompt in what it sends.
+//! Tests two rounds of pFedPT against an independent float64 reference (`fixtures/pfedpt.py`), and that the
+//! prompt is never uploaded.
 
 use algorithms::{
     Algorithm, MODEL, Vector, Vectors,
@@ -38,7 +38,7 @@ fn batch() -> Batch {
     Batch { size: 6, inputs: Inputs::Dense(inputs), labels: (0..6).map(|n| n % 4).collect() }
 }
 
-/// A local run on always the same batch, and the losses of its steps.
+/// Performs a local run on one fixed batch and records the loss of each step.
 fn run(model: &Model, job: &TrainJob, losses: &mut Vec<f64>) -> Result<LocalResult, TrainError> {
     let size = StepSize { lr: job.lr, weight_decay: 0.0, clip: None, compat: false };
     let mut local_steps = LocalSteps::new(&job.model, &job.plan, size);
@@ -54,7 +54,7 @@ fn near(found: &[f32], want: &[f64], before: &[f32], what: &str) {
     let pairs = || found.iter().zip(want).zip(before);
     let moved = pairs().map(|((_, want), before)| (want - f64::from(*before)).abs()).fold(0.0, f64::max);
     let off = pairs().map(|((found, want), _)| (want - f64::from(*found)).abs()).fold(0.0, f64::max);
-    // Single precision: of numbers around 1, and of changes of a hundredth.
+    // The tolerance allows for single precision, with values near 1 and changes near 0.01.
     assert!(moved > 1e-4 && off < 2e-3 * moved + 2e-6, "{what}: off by {off}, moved by {moved}");
 }
 

@@ -1,4 +1,5 @@
-//! The memory estimate against the measured peak of allocations, and the refusal of jobs that exceed a limit.
+//! Compares the memory estimate with measured peak allocations, and tests that jobs over the limit are
+//! rejected.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -128,7 +129,7 @@ fn image_folder(folder: &Path) -> Source {
     source("folder", &folder.join("images"))
 }
 
-/// Two rounds as a worker does them, and an evaluation.
+/// Runs two rounds and an evaluation as a worker would.
 fn work(trainer: &mut EngineTrainer, spec: &Arc<RunSpec>) {
     trainer.begin_job("r", spec).unwrap();
     let length = trainer.prepare(spec).unwrap();
@@ -173,7 +174,7 @@ fn work(trainer: &mut EngineTrainer, spec: &Arc<RunSpec>) {
     }
 }
 
-/// The estimate of a run over its measured peak.
+/// Returns the ratio of a run's memory estimate to its measured peak.
 fn ratio(source: &Source, spec: RunSpec, threads: usize) -> f64 {
     // Files are read on all threads of the pool, whose size would otherwise be the machine's.
     let pool = rayon::ThreadPoolBuilder::new().num_threads(1).build().unwrap();
@@ -290,7 +291,7 @@ fn a_run_that_enlarges_the_data_too_much_is_refused_before_they_are_loaded() {
     let folder = tempfile::tempdir().unwrap();
     let (table, schema) = wide_table(folder.path(), 10_000);
     let images = image_folder(folder.path());
-    // The last frame is small, but an image is scaled until it covers the frame.
+    // The last target size has few pixels, but each image is first scaled up until it covers that size.
     for (source, data) in [(&table, schema.as_str()), (&images, "size=900"), (&images, "size=[1,30000]")] {
         let spec = run_file("model={kind='linear'}\nlocal={batch=1}", data);
         assert_eq!(check_run(&spec, LIMIT), Ok(()));

@@ -1,12 +1,13 @@
-//! Privacy costs of the rounds in which a worker adds noise itself.
+//! Privacy accounting for rounds in which the worker adds noise itself.
 //!
-//! A worker that adds noise keeps the upload, not the secret. The key of a local run comes from the operating
-//! system, lives in memory for that run and is written nowhere. First the finished upload is durable, then a
-//! line in the ledger that names it by its digest, then it is offered. A crash before the first repeats the
-//! training with other noise and costs nothing, since nothing left; a crash after it sends the same bytes,
-//! which cost once.
+//! The worker stores the noised upload, never the noise key. The key comes from the operating system and
+//! exists only in memory during the local run. The upload is first made durable, then charged to the ledger
+//! under its digest, and only then sent. A crash before the first step repeats the training with new noise at
+//! no cost, because nothing was released. After a later crash the same bytes are resent and charged only
+//! once.
 //!
-//! The coordinator is not trusted about noise: plan, noise and cost follow from the run file and the model.
+//! The coordinator is not trusted to choose the noise. The plan, the noise and the cost derive from the run
+//! file and the model.
 
 use super::Ended;
 use crate::{
@@ -21,8 +22,8 @@ use proto::{names::RunId, spec::RunSpec, v1::DeclineReason};
 use std::sync::Arc;
 use training::{LocalNoise, PrivacyPlan, draw_key};
 
-/// Weakest noise that exempts an update from the minimum number of records. One step at this multiplier costs an ε of
-/// about 90; without such a floor, token noise would be a way around the minimum.
+/// Smallest noise multiplier that exempts an update from the minimum number of records. One step at this
+/// multiplier costs an ε of about 90. Without a floor, negligible noise would bypass the minimum.
 const MIN_NOISE_MULTIPLIER: f64 = 0.1;
 
 /// Ledgers, budgets, and the privacy plan of the last run.
@@ -32,7 +33,7 @@ pub(in crate::driver) struct Account {
     last: Option<(Arc<RunSpec>, usize, Option<Arc<PrivacyPlan>>)>,
 }
 
-/// Amount in a ledger after a release.
+/// A ledger's total privacy spending after a release.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Spent {
     pub(super) epsilon: f64,
@@ -66,7 +67,7 @@ impl Account {
         Ok(plan)
     }
 
-    /// A secret for one local run, if this worker adds noise of its own in it.
+    /// Generates the noise key for one local run, if this worker adds local noise in it.
     pub(super) fn private(
         &mut self,
         spec: &Arc<RunSpec>,
@@ -78,7 +79,8 @@ impl Account {
         Ok(Some(LocalNoise::new(plan, draw_key()?)))
     }
 
-    /// Whether the whole run fits what the ledger has left, for a model of `length` scalars.
+    /// Checks that the whole run fits the remaining budget and reserves it. The model has `length`
+    /// parameters.
     pub(super) fn admit(
         &mut self,
         order: &Assignment,
@@ -99,7 +101,8 @@ impl Account {
         Ok(self.budgets.admit_round(&cost.round)?)
     }
 
-    /// Charges an upload before it is offered: once, however often it is. `None`: the run costs this worker nothing.
+    /// Charges an upload before it is sent. Resending it costs nothing more. Returns `None` if the run does
+    /// not charge this worker.
     pub(super) fn pay(
         &mut self,
         order: &Assignment,

@@ -1,7 +1,7 @@
-//! Blocking work of a job: trainer and client state are lent to a thread that may block, and given back.
+//! Runs the blocking parts of a job by lending the trainer and the client state to a blocking thread.
 //!
-//! A panic in there is a bug of the engine or of a data format. It is caught and declined: one run
-//! that trips over it must not take the worker from the others.
+//! A panic there is a bug in the engine or a data reader. It is caught and the job is declined, so that one
+//! run cannot take the worker down for the others.
 
 use super::{Account, Ended, Reporter, Spent, limits};
 use crate::{
@@ -33,13 +33,13 @@ use training::{
 pub(super) enum Next {
     /// Train from this client state.
     Train(Vectors),
-    /// Offer what was made before.
+    /// Resend the pending upload.
     Offer(Pending),
-    /// Nothing.
+    /// Do nothing, because the update was already aggregated.
     Counted,
 }
 
-/// One local run with all that it needs.
+/// The inputs of one training job.
 pub(super) struct Task {
     pub(super) order: Assignment,
     pub(super) algorithm: Arc<dyn Algorithm>,
@@ -47,22 +47,22 @@ pub(super) struct Task {
     pub(super) state: Vectors,
 }
 
-/// Trainer, client state and privacy ledgers, as a job gets them on its thread.
+/// The trainer, client state and privacy ledgers that a job uses on its blocking thread.
 struct JobContext {
     trainer: Box<dyn Train>,
     states: States,
     account: Account,
-    /// Fewest records behind a score, or an update without noise.
+    /// Minimum number of records behind a score or an update without noise.
     min_records: u64,
 }
 
 impl JobContext {
-    /// The minimum for a run's results. Noise that this worker adds takes its place.
+    /// Returns the minimum record count for a run's results. Noise added by this worker replaces the minimum.
     fn min_records_for(&self, spec: &RunSpec) -> u64 {
         if spec.charges_workers() { 1 } else { self.min_records }
     }
 
-    /// The evaluation of the model that this worker uses itself.
+    /// Builds the evaluation job for this worker's personalised model, if the run has one.
     fn personal(&mut self, run: &RunId, job: &EvaluateJob) -> Result<Option<EvaluateJob>, Ended> {
         let spec = &job.spec;
         let algorithm = spec.make_algorithm().map_err(wrong)?;
@@ -77,13 +77,13 @@ impl JobContext {
     }
 }
 
-/// Trainer with client state and ledgers, which lends them to one blocking job after another.
+/// Owns the `JobContext` and lends it to one blocking job at a time.
 pub(super) struct BlockingTrainer(Option<JobContext>);
 
 impl From<TrainError> for Ended {
     fn from(error: TrainError) -> Self {
         if let TrainError::Source { text, .. } = &error {
-            // Here alone: others learn no cell.
+            // Log the full text locally only, because it may quote a cell.
             tracing::warn!("the data cannot be read: {text}");
         }
         decline_reason(&error).map_or(Self::Cancelled, |reason| Self::Failed(reason, error.without_cells()))
@@ -110,7 +110,7 @@ impl BlockingTrainer {
             let done = catch_unwind(AssertUnwindSafe(|| work(&mut context)));
             (context, done)
         });
-        // Only a runtime that is shutting down does not run it.
+        // The task fails to run only if the runtime is shutting down.
         let (context, done) = lent.await.map_err(|_| Ended::Cancelled)?;
         self.0 = Some(context);
         done.unwrap_or_else(|panic| {
@@ -120,7 +120,7 @@ impl BlockingTrainer {
         })
     }
 
-    /// Settles client state by what the coordinator has counted, and says what is to be done.
+    /// Reconciles the client state with the coordinator's record and returns the next step.
     pub(super) async fn next(&mut self, order: &Assignment, stateful: bool) -> Result<Next, Ended> {
         let (order, basis) = (order.clone(), order.basis());
         self.lend(move |context| {
@@ -172,7 +172,7 @@ impl BlockingTrainer {
         .await
     }
 
-    /// The run's model before it was trained.
+    /// Builds the run's initial model.
     pub(super) async fn open(&mut self, run: RunId, spec: Arc<RunSpec>) -> Result<Opened, Ended> {
         self.lend(move |context| {
             context.trainer.begin_job(run.as_str(), &spec)?;
@@ -181,7 +181,7 @@ impl BlockingTrainer {
         .await
     }
 
-    /// Whether the run fits the ledger and the budget.
+    /// Checks that the run fits the privacy budget.
     pub(super) async fn admit(
         &mut self,
         order: &Assignment,
@@ -192,7 +192,7 @@ impl BlockingTrainer {
         self.lend(move |context| context.account.admit(&order, algorithm.as_ref(), length)).await
     }
 
-    /// Frees the budget that a run has reserved, after a job of it has failed: the run may never come back.
+    /// Frees a run's reserved budget after one of its jobs has failed, because the run may never continue.
     pub(super) async fn release_budget(&mut self, run: &RunId) {
         let run = run.clone();
         note(self.lend(move |context| context.account.release(&run)).await);
@@ -218,7 +218,7 @@ impl BlockingTrainer {
         .await
     }
 
-    /// Trains, and keeps the upload as pending before anything leaves the machine.
+    /// Trains and stores the upload as pending, before anything leaves the machine.
     pub(super) async fn train(
         &mut self,
         task: Task,
@@ -253,14 +253,14 @@ impl BlockingTrainer {
         .await
     }
 
-    /// The model that the run's algorithm makes from something shorter.
+    /// Reconstructs the model from the algorithm's compressed download.
     pub(super) async fn unpack(&mut self, spec: Arc<RunSpec>, words: Vector) -> Result<Vector, Ended> {
         self.lend(move |context| {
             let algorithm = spec.make_algorithm().map_err(wrong)?;
             let tensors = context.trainer.tensors(&spec)?;
             let shapes: Vec<Vec<usize>> = tensors.into_iter().map(|(_, dimensions)| dimensions).collect();
             let made = algorithm.unpack(&words, &shapes).ok_or_else(|| {
-                let detail = "what was sent instead of the model is no such model".to_owned();
+                let detail = "the compressed model cannot be decoded".to_owned();
                 Ended::Declined(DeclineReason::Transfer, detail)
             })?;
             Ok(Arc::new(made))
@@ -268,7 +268,7 @@ impl BlockingTrainer {
         .await
     }
 
-    /// Judges the committed model, and the worker's own where there are such.
+    /// Evaluates the committed model and, if there is one, the worker's personalised model.
     pub(super) async fn evaluate(
         &mut self,
         run: RunId,
@@ -333,15 +333,15 @@ impl BlockingTrainer {
     }
 }
 
-/// A failure to settle is not lost: the file still holds what the next assignment settles by.
+/// Logs a failure to update the state. The next assignment can still reconcile from the file.
 fn note(settled: Result<(), Ended>) {
     if let Err(Ended::Declined(_, detail) | Ended::Failed(_, detail)) = settled {
         tracing::warn!(detail, "client state was not brought up to date on disk");
     }
 }
 
-/// Whether the state of a run must survive the process: so must an upload that is paid for, or its noise would
-/// have to be paid for twice, and so must one that is masked, or two of them would be under way.
+/// Returns whether a run's state must be persisted. This includes noised uploads, which would otherwise be
+/// charged twice, and masked uploads, of which two versions must never be in flight.
 fn keeps(spec: &RunSpec, stateful: bool) -> bool {
     stateful || spec.has_local_noise() || spec.has_shares() || spec.secure.is_some()
 }
@@ -359,8 +359,8 @@ fn lost(ours: Option<u64>, counted: Option<u64>) -> String {
         "client state is lost."
     };
     format!(
-        "{cause} The coordinator has counted {} of this worker last, its own state contains {}; training on would bias \
-         the run for ever. Restore what is older, or let all workers begin with an empty state, once the run is paused \
+        "{cause} The coordinator last accepted {} from this worker, whose own state contains {}; continuing would bias \
+         the run permanently. Restore the side that is behind, or reset all workers' state once the run is paused \
          or has failed: `starling run resume RUN --reset-client-state`",
         round(counted),
         round(ours)
@@ -384,7 +384,7 @@ fn packing(
     spec.packing(algorithm, &tensors).map_err(wrong)
 }
 
-/// Parts of the model that are this worker's own.
+/// Returns the layout of the model's personal tensors, if the run has any.
 fn own(engine: &mut dyn Train, spec: &RunSpec) -> Result<Option<Own>, Ended> {
     if spec.personal.is_none() {
         return Ok(None);
@@ -393,7 +393,7 @@ fn own(engine: &mut dyn Train, spec: &RunSpec) -> Result<Option<Own>, Ended> {
     spec.own(&tensors).map_err(wrong)
 }
 
-/// Trains and makes the upload. Also returns the number of records that the trainer had.
+/// Trains and builds the upload. Also returns the trainer's number of records.
 fn local_run(
     engine: &mut dyn Train,
     task: Task,
@@ -420,7 +420,7 @@ fn local_run(
         lr,
         privacy,
     };
-    // One pass over memory for finiteness and digest.
+    // Compute the digest in the same pass over memory as the finiteness check.
     let mut hasher = blake3::Hasher::new();
     let mut seen = |block: &[f32]| {
         hasher.update(bytemuck::cast_slice(block));
@@ -446,7 +446,7 @@ fn local_run(
     };
     let ClientUpdate { vectors, told, .. } = client.run(down, &state, &mut train, &mut seen)?;
     let Outgoing { payload, next, .. } = vectors;
-    // How long it took tells how many examples there are.
+    // The training time would reveal the number of examples.
     let seconds = if privacy.promises_nothing() { trained_in.as_secs_f64() } else { 0.0 };
     let ReportedFacts { examples, steps, train_loss } = told;
     let facts = Facts { examples, steps, lr, train_loss, seconds };

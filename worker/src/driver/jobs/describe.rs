@@ -1,9 +1,9 @@
-//! Description of a worker's data before the first round of a run that has no schema: names, kinds and exact sums,
-//! never a cell.
+//! Describes a worker's data before the first round of a run without a schema. The description has names,
+//! kinds and exact sums, but never a cell.
 //!
-//! Sums before and after one more patient differ by that patient. So what was told of a column is kept, and told
-//! again until the column has changed by more than a few values. Data whose privacy has a budget are never described:
-//! sums are not free.
+//! The difference between two sums can reveal a single added record. The worker therefore stores each
+//! column's description and repeats it until more than a few values have changed. Data with a privacy budget
+//! is never described, because exact sums are not private.
 
 use crate::Config;
 use data::{DescriptionHistory, Source};
@@ -20,14 +20,15 @@ use std::{
 };
 use training::TrainError;
 
-/// Forms of one data set's images of which sums are told: more would tell of single images by their differences.
+/// Maximum number of variants of one image data set that are described. Differences between more variants
+/// could reveal single images.
 const FORMS_MAX: usize = 64;
-/// File in the state directory that holds what was told.
+/// File in the state directory that stores the descriptions sent so far.
 const FILE: &str = "told.json";
-/// File beside it with the [`DescriptionHistory`] of each data set.
+/// File in the same directory with the [`DescriptionHistory`] of each data set.
 const HISTORY_FILE: &str = "description-history.json";
 
-/// A worker's data sets, for who asks what they look like.
+/// Produces descriptions of a worker's data sets.
 #[derive(Debug, Clone)]
 pub(in crate::driver) struct Descriptions {
     worker: WorkerName,
@@ -35,16 +36,16 @@ pub(in crate::driver) struct Descriptions {
     file: PathBuf,
 }
 
-/// Names of the data sets that a worker describes.
+/// Names of the data sets that a worker can describe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::driver) struct Described {
-    /// Data sets that are read wrongly without a schema.
+    /// Data sets that need a schema to be read correctly.
     pub(in crate::driver) needy: Vec<String>,
     /// Data sets that are described only if those of other workers need a schema.
     pub(in crate::driver) others: Vec<String>,
 }
 
-/// Descriptions that were told, by data set.
+/// Descriptions sent so far, by data set.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Disclosures(BTreeMap<String, Vec<Site>>);
 
@@ -55,7 +56,8 @@ impl Descriptions {
         Self { worker: config.name.clone(), sources, file: config.state_dir.join(FILE) }
     }
 
-    /// Names of the data sets that can be described. Reads texts, whose characters decide.
+    /// Lists the data sets that can be described. Reads text sources, because their characters determine
+    /// whether they need a schema.
     pub(in crate::driver) fn names(&self) -> Described {
         let sources = self.sources.iter().filter(|(_, source)| source.can_tell());
         let (needy, others): (Vec<_>, Vec<_>) = sources.partition(|(_, source)| source.wants_schema());
@@ -64,13 +66,13 @@ impl Descriptions {
         Described { needy: names(needy), others: names(others) }
     }
 
-    /// Reads a run's data and describes them as JSON.
+    /// Reads a run's data and describes it as JSON.
     ///
     /// # Errors
-    /// If they cannot be read, or what was told cannot be kept.
+    /// Fails if the data cannot be read or the description cannot be stored.
     pub(super) fn tell(&self, run: &DataSpec) -> Result<String, TrainError> {
         let source = self.sources.get(&run.name).filter(|source| source.can_tell()).ok_or_else(|| {
-            TrainError::Data(format!("this worker does not tell what `{}` looks like", run.name))
+            TrainError::Data(format!("this worker does not describe data set `{}`", run.name))
         })?;
         let mut told: Disclosures = read(&self.file)?;
         let before = told.0.entry(run.name.clone()).or_default();
@@ -82,7 +84,7 @@ impl Descriptions {
         known.extend(before.iter().filter(|old| !sites.iter().any(|site| site.replaces(old))).cloned());
         if *before != known {
             if known.len() > FORMS_MAX && known.len() > sites.len() {
-                let text = format!("this worker has told of `{}` in {FORMS_MAX} forms already", run.name);
+                let text = format!("this worker has already described `{}` in {FORMS_MAX} forms", run.name);
                 return Err(TrainError::Data(text));
             }
             *before = known;
@@ -107,11 +109,12 @@ fn write(file: &Path, content: &impl Serialize) -> Result<(), TrainError> {
         .map_err(|error| unusable(file, &error))
 }
 
-/// Refuses to describe anything while earlier descriptions are unknown: a difference could reveal single rows.
+/// Builds the error for an unusable history file. Without the earlier descriptions, a new one could reveal
+/// single rows.
 fn unusable(file: &Path, error: &dyn std::fmt::Display) -> TrainError {
     TrainError::Source {
         text: format!("{}: {error}", file.display()),
-        without_cells: "what this worker told of its data cannot be read or kept".to_owned(),
+        without_cells: "this worker cannot read or write its earlier data descriptions".to_owned(),
     }
 }
 

@@ -1,5 +1,7 @@
-//! The model that a run begins with, where the coordinator knows only its name: made by the trainer, described in the
-//! header of an upload, and sent as its payload.
+//! Jobs before a run's first round: uploading the initial weights of a custom model, and describing the data.
+//!
+//! The coordinator knows only a custom model's name. The upload header describes its tensors, and the payload
+//! holds its weights.
 
 use super::{BlockingTrainer, Descriptions, Ended, Permit, Release, Reporter, digest_of, tell, unless};
 use crate::{
@@ -18,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use training::Opened;
 
-/// Lets the trainer make the first weights, and uploads them.
+/// Creates the initial weights with the trainer and uploads them.
 pub(super) async fn upload_weights(
     trainer: &mut BlockingTrainer,
     line: &mut Line,
@@ -28,7 +30,7 @@ pub(super) async fn upload_weights(
     cancel: &CancellationToken,
 ) -> Result<(), Ended> {
     let Opening { run, spec } = order;
-    tracing::info!(%run, "asked for the first weights");
+    tracing::info!(%run, "the coordinator requested the initial weights");
     let (mut header, vectors) = first_model(trainer.open(run.clone(), Arc::clone(spec)).await?).offer();
     (header.run, header.worker) = (run.to_string(), worker.to_string());
     let bytes = vectors.values().map(|vector| vector.len() as u64 * 4).sum();
@@ -38,14 +40,14 @@ pub(super) async fn upload_weights(
     let offer = Offer { header, vectors };
     let verdict = unless(cancel, upload(line, &offer, &mut report)).await??;
     if let Verdict::Rejected { detail, .. } = verdict {
-        tracing::warn!(%run, detail, "the first weights are refused");
+        tracing::warn!(%run, detail, "the coordinator rejected the initial weights");
     } else {
-        tracing::info!(%run, bytes, "the run begins with this worker's weights");
+        tracing::info!(%run, bytes, "the run starts from this worker's weights");
     }
     Ok(())
 }
 
-/// Tells what this worker's data look like.
+/// Sends a description of this worker's data to the coordinator.
 pub(super) async fn describe(
     trainer: &mut BlockingTrainer,
     descriptions: &Descriptions,
@@ -61,11 +63,12 @@ pub(super) async fn describe(
     let telling = spawn_blocking(move || descriptions.tell(&spec.data_to_read()));
     let sites = unless(cancel, telling).await?.map_err(|_| Ended::Cancelled)??;
     if sites.len() > MESSAGE_BYTES / 2 {
-        let detail = format!("what is to be told of {} is {} bytes long", order.spec.data.name, sites.len());
+        let detail =
+            format!("the description of {} is too large: {} bytes", order.spec.data.name, sites.len());
         return Err(Ended::Failed(DeclineReason::Data, detail));
     }
     permit.record(Release::text(DisclosureKind::Statistics, &sites)).await?;
-    tracing::info!(run = %order.run, bytes = sites.len(), "told names, kinds and sums of the data");
+    tracing::info!(run = %order.run, bytes = sites.len(), "sent the names, kinds and sums of the data");
     let told = v1::DataDescription { run: order.run.to_string(), sites };
     tell(line, Body::Description(told), cancel).await;
     Ok(())

@@ -1,5 +1,7 @@
-//! The way out of the site: everything that depends on its records is written to the disclosure record here before a job
-//! sends it, and failures are reduced to what the owner allows.
+//! Controls what leaves the site.
+//!
+//! Everything that depends on the site's records is written to the disclosure record before a job sends it.
+//! Failure messages are reduced to what the owner allows.
 
 use super::{Ended, account::Spent};
 use crate::{
@@ -16,7 +18,7 @@ use proto::{
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::task::spawn_blocking;
 
-/// All that a guarded site says about a failure that may depend on its data.
+/// The only message that a site which hides failures sends about a failure that may depend on its data.
 pub(super) const HIDDEN_FAILURE: &str =
     "this site cannot do the job; its owner finds the cause in the worker's log";
 
@@ -26,7 +28,7 @@ pub(super) struct Gateway {
     log: Arc<Mutex<DisclosureLog>>,
 }
 
-/// A job that was admitted. Nothing can be recorded, and therefore sent, without one.
+/// Proof that a job was admitted. A job needs it to record, and therefore to send, anything.
 #[derive(Clone)]
 pub(super) struct Permit {
     config: Arc<Config>,
@@ -38,7 +40,7 @@ pub(super) struct Permit {
     submitter: Option<String>,
 }
 
-/// Something that is about to be sent.
+/// A disclosure that is about to be sent.
 #[derive(Debug)]
 pub(super) struct Release {
     kind: DisclosureKind,
@@ -49,12 +51,12 @@ pub(super) struct Release {
 }
 
 impl Release {
-    /// Vectors of this size and digest.
+    /// Describes a release of vectors by their size and digest.
     pub(super) fn vectors(kind: DisclosureKind, bytes: u64, digest: Digest, spent: Option<Spent>) -> Self {
         Self { kind, bytes, digest, spent, text: None }
     }
 
-    /// The scores in a report.
+    /// Describes the release of an evaluation report.
     pub(super) fn scores(report: &v1::EvaluationReport) -> Self {
         let v1::EvaluationReport { predictions, correct, loss_sum, .. } = report;
         let mut parts = vec![format!("{predictions} predictions, {correct} correct, summed loss {loss_sum}")];
@@ -72,7 +74,7 @@ impl Release {
         Self { kind: DisclosureKind::Scores, bytes: encoded.len() as u64, digest, spent: None, text }
     }
 
-    /// A text, of which the record keeps a copy.
+    /// Describes a release of text. The disclosure record keeps a copy.
     pub(super) fn text(kind: DisclosureKind, text: &str) -> Self {
         let digest = Digest::of(text.as_bytes());
         Self { kind, bytes: text.len() as u64, digest, spent: None, text: Some(text.to_owned()) }
@@ -85,7 +87,7 @@ impl Gateway {
         Self { config: Arc::new(config.clone()), log }
     }
 
-    /// Admits a job, or gives the refusal.
+    /// Admits a job or returns the refusal.
     pub(super) fn admit(
         &self,
         run: &RunId,
@@ -110,7 +112,7 @@ impl Gateway {
 impl Permit {
     /// Writes a release to the disclosure record. It must not be sent if that fails.
     pub(super) async fn record(&self, release: Release) -> Result<(), Ended> {
-        // A benchmark's bare vector, at a worker that has no records.
+        // A benchmark's `flat` model discloses nothing at a worker without data.
         if matches!(self.spec.model, ModelSpec::Flat { .. }) && self.config.datasets.is_empty() {
             return Ok(());
         }
@@ -123,7 +125,8 @@ impl Permit {
         })
     }
 
-    /// Turns a failure that may depend on the data into the refusal that the owner allows, and records that.
+    /// Converts a failure that may depend on the data into the refusal that the owner allows, and records
+    /// that refusal.
     pub(super) async fn disclose(&self, ended: Ended) -> Ended {
         let Ended::Failed(reason, detail) = ended else { return ended };
         let (reason, detail) = if self.config.hides_failures() {

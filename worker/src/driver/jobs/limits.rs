@@ -6,7 +6,8 @@ use proto::v1::DeclineReason;
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// Fails if a result would rest on fewer than `minimum` records. The message does not give their number.
+/// Fails if a result would be based on fewer than `minimum` records. The message does not reveal the actual
+/// count.
 pub(super) fn check_records(records: u64, minimum: u64, what: &str) -> Result<(), Ended> {
     if minimum <= 1 || records >= minimum {
         return Ok(());
@@ -15,7 +16,7 @@ pub(super) fn check_records(records: u64, minimum: u64, what: &str) -> Result<()
     Err(Ended::Failed(DeclineReason::Data, detail))
 }
 
-/// Whether per-class results rest on at least `minimum` records for every class that occurs.
+/// Returns whether every class that occurs has at least `minimum` records.
 pub(super) fn has_enough_per_class(details: &Details, minimum: u64) -> bool {
     let mut by_class: BTreeMap<u32, u64> = BTreeMap::new();
     for cell in &details.confusion {
@@ -37,7 +38,7 @@ pub(super) async fn within<T, F: Future<Output = Result<T, Ended>>>(
         return done;
     }
     token.cancel();
-    // The trainer is on loan to the work, and comes back with its end.
+    // Wait for the work to finish, because it has borrowed the trainer.
     match work.await {
         Err(Ended::Cancelled) if !cancel.is_cancelled() => {
             let detail = format!(

@@ -1,7 +1,7 @@
-//! An update that leaves masked: its integers, checked here since nobody can check them later, with masks on them.
+//! Uploads an update under secure aggregation: encodes it as integers, validates it and adds the masks.
 //!
-//! Facts beside the update are constants. What is pending on disk is the update as it was trained; masks follow from its
-//! integers, so that an offer that is repeated has the same bytes.
+//! The coordinator cannot validate a masked update, and the header's metadata is constant. The pending upload
+//! on disk is the unmasked update. The masks are derived from its integers, so a retry sends the same bytes.
 
 use super::{Ended, Jobs, Permit, Upload, unless};
 use crate::{
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use training::{RoundScale, TrainError, integers};
 
 impl Jobs {
-    /// Masks a pending update, once the members of its round were accepted, and offers it.
+    /// Waits until the round's masking group is accepted, then masks the pending update and uploads it.
     pub(super) async fn offer_masked(
         &mut self,
         order: &Assignment,
@@ -64,7 +64,7 @@ impl Jobs {
         let count = words.len();
         let has_shares = order.spec.has_shares();
         let masked = masking.with(move |rounds| {
-            // Under the same lock as `mask`, so that the group cannot change in between.
+            // Bind the noise share under the same lock as `mask`, so that the group cannot change in between.
             if has_shares {
                 rounds.bind_noise_share(&of, round, &update)?;
             }
@@ -81,7 +81,7 @@ impl Jobs {
             (Bytes::from_owner(words), Bytes::from(sealed), Digest(*digest.as_bytes()))
         });
         let (ring, sealed, digest) = hiding.await.map_err(interrupted)?;
-        // Whatever becomes of the round: the masked update leaves.
+        // Charge the budget now, because the masked update is released whatever the outcome of the round.
         let spent = self.trainer.pay(order, algorithm, pending).await?;
         let vectors = [
             (RING, count, secure::element(secure::width_of(&order.spec))),
@@ -102,7 +102,7 @@ fn interrupted(error: JoinError) -> Ended {
     }
 }
 
-/// Adds the masks: each thread takes a part of the vector.
+/// Adds the masks, splitting the vector among `threads` threads.
 fn hide<W: Word + Send>(masks: &Masks, words: &mut [W], threads: usize) {
     let size = words.len().div_ceil(threads.max(1)).max(1);
     thread::scope(|scope| {
@@ -112,7 +112,8 @@ fn hide<W: Word + Send>(masks: &Masks, words: &mut [W], threads: usize) {
     });
 }
 
-/// Says nothing that differs between workers but the name and the digest of masked bytes.
+/// Builds an upload header in which only the worker's name and the digest of the masked bytes differ between
+/// workers.
 fn header(
     order: &Assignment,
     worker: &str,

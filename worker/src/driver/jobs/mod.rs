@@ -1,8 +1,8 @@
-//! The one task that works: client state, fetching, training, uploading, one job after the other.
+//! The task that executes jobs one at a time: it reconciles client state, downloads, trains and uploads.
 //!
-//! Trainer and client state live here and are lent to a blocking thread for whatever computes or
-//! touches the disk. A job may be cancelled while it waits for the network at once, while it trains at
-//! the next step, and never while it writes client state.
+//! This task owns the trainer and the client state, and lends them to a blocking thread for computation and
+//! disk I/O. Cancellation is immediate during network waits and takes effect at the next step during
+//! training. It never interrupts a write of client state.
 
 mod account;
 mod blocking_trainer;
@@ -47,21 +47,22 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 use training::{EvaluateJob, Judged, Train};
 
-/// A job to be done.
+/// A job to execute, with its id and cancellation token.
 pub(super) struct Order {
     pub(super) id: JobId,
     pub(super) work: Work,
     pub(super) cancel: CancellationToken,
 }
 
-/// Why a job did not come to its end.
+/// Reason why a job did not complete.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// The job is void, or the worker stops.
+    /// The job is obsolete or the worker is stopping.
     Cancelled,
     /// The job is declined for a reason that does not depend on the site's records.
     Declined(DeclineReason, String),
-    /// The job failed in a way that may depend on the site's records. Only [`Permit::disclose`] lets that leave.
+    /// The job failed in a way that may depend on the site's records. It may only be reported through
+    /// [`Permit::disclose`].
     Failed(DeclineReason, String),
 }
 
@@ -74,18 +75,18 @@ impl From<TransferError> for Ended {
     }
 }
 
-/// An update that is ready to leave.
+/// An update that is encoded and ready to send.
 struct Upload {
     header: v1::UploadHeader,
     /// The payload, in order.
     parts: Vec<Bytes>,
-    /// Digest of what the update was made from.
+    /// Digest of the inputs that the update was computed from.
     basis: Digest,
-    /// The ledger after this update was charged, if it was.
+    /// The ledger's total after this update, if the update was charged.
     spent: Option<Spent>,
 }
 
-/// Everything that jobs need.
+/// Executes jobs and holds the state that they share.
 pub(super) struct Jobs {
     worker: WorkerName,
     line: Line,
@@ -97,13 +98,14 @@ pub(super) struct Jobs {
     /// Runs whose step counts are in the disclosure record.
     reported: BTreeSet<RunId>,
     masking: Option<Masking>,
-    /// Consent of the owner to showing scores under the worker's name.
+    /// Whether the owner allows scores to be shown under the worker's name.
     tells_scores: bool,
-    /// Threads that may compute.
+    /// Number of compute threads.
     threads: usize,
-    /// The last upload of a run that was found faulty, and why: never sent again.
+    /// For each run, the basis of the last upload that was rejected as invalid, with the reason. That upload
+    /// is never resent.
     faulty: BTreeMap<RunId, (Digest, String)>,
-    /// Start of the present job.
+    /// Start time of the current job.
     began: Instant,
 }
 
@@ -134,7 +136,7 @@ impl Jobs {
         }
     }
 
-    /// Works until nobody orders any more.
+    /// Executes jobs until the channel closes.
     pub(super) async fn serve(mut self, mut orders: mpsc::Receiver<Order>, events: mpsc::Sender<Tagged>) {
         while let Some(Order { id, work, cancel }) = orders.recv().await {
             self.began = Instant::now();
@@ -207,7 +209,7 @@ impl Jobs {
         tracing::info!(%run, round, algorithm = order.spec.algorithm.kind, "assigned");
         let pending = match self.trainer.next(order, order.spec.has_client_state(algorithm.as_ref())).await? {
             Next::Counted => {
-                tracing::info!(%run, round, "nothing to do: this round was counted already");
+                tracing::info!(%run, round, "nothing to do: this round's update was already accepted");
                 return Ok(());
             }
             Next::Offer(pending) => pending,
@@ -234,7 +236,8 @@ impl Jobs {
     ) -> Result<Pending, Ended> {
         let Assignment { run, round, spec, .. } = order;
         if spec.charges_workers() {
-            // Before any data are read. The announced length is compared with the model's below.
+            // Check the budget before reading any data. The announced length is validated against the model
+            // below.
             let length = wanted(order, MODEL)?.length;
             self.trainer.admit(order, Arc::clone(algorithm), length as usize).await?;
         }
@@ -257,7 +260,7 @@ impl Jobs {
             .await
     }
 
-    /// The vectors that the algorithm sends down, for a model of `length` scalars.
+    /// Downloads the model and the algorithm's other vectors, for a model with `length` parameters.
     async fn vectors(
         &mut self,
         order: &Assignment,
@@ -271,7 +274,7 @@ impl Jobs {
             Ok(vector.clone())
         };
         let again = algorithm.recalled().iter().map(|(_, under)| *under);
-        // A worker that was never counted receives nothing again.
+        // Recalled vectors are optional, because a worker without an aggregated update receives none.
         let again = again.filter(|name| order.vectors.iter().any(|vector| vector.name == *name));
         let names = algorithm.down().iter().copied().chain(again);
         let (model, others) = (wanted(MODEL)?, names.map(wanted).collect::<Result<Vec<Wanted>, Ended>>()?);
@@ -291,7 +294,7 @@ impl Jobs {
         Ok(down)
     }
 
-    /// A model: from what is held, or made from something shorter, or as it is.
+    /// Obtains a model from the cache, by decompressing a smaller download, or by downloading it in full.
     async fn model(
         &mut self,
         run: &RunId,
@@ -309,7 +312,8 @@ impl Jobs {
         let made = self.trainer.unpack(Arc::clone(spec), words).await?;
         let digest = Digest::of_vector(&made);
         if digest != model.digest {
-            let detail = format!("`{}` makes the model {digest}, expected {}", packed.name, model.digest);
+            let detail =
+                format!("`{}` decodes to the model {digest}, expected {}", packed.name, model.digest);
             return Err(Ended::Declined(DeclineReason::Transfer, detail));
         }
         self.cache.insert(digest, Arc::clone(&made));
@@ -340,7 +344,7 @@ impl Jobs {
         Ok(vector)
     }
 
-    /// Records an update and offers it.
+    /// Writes an update to the disclosure record and uploads it.
     async fn deliver(
         &mut self,
         run: &RunId,
@@ -351,8 +355,7 @@ impl Jobs {
         let Upload { header, parts, basis, spent } = upload;
         let round = header.round;
         if let Some((_, why)) = self.faulty.get(run).filter(|(faulty, _)| *faulty == basis) {
-            let detail =
-                format!("the same update would be made again, which the coordinator has rejected: {why}");
+            let detail = format!("the coordinator has already rejected this update: {why}");
             return Err(Ended::Failed(DeclineReason::Training, detail));
         }
         let bytes = parts.iter().map(|part| part.len() as u64).sum();
@@ -367,13 +370,13 @@ impl Jobs {
             Ok(Verdict::Counted { again }) => tracing::info!(%run, round, mb, seconds, again, "uploaded"),
             Ok(Verdict::Rejected { reason, detail }) => {
                 let reason_text = reason.label();
-                tracing::warn!(%run, round, reason = reason_text, detail, "rejected: this update does not count");
+                tracing::warn!(%run, round, reason = reason_text, detail, "the coordinator rejected this update");
                 if reason.is_fault() {
                     self.faulty.insert(run.clone(), (basis, detail));
                 }
             }
-            // The update is kept: if the round is assigned again, it is offered again.
-            Err(error) => tracing::warn!(%run, round, %error, "not uploaded"),
+            // The update stays pending and is resent if the round is assigned again.
+            Err(error) => tracing::warn!(%run, round, %error, "the upload failed"),
         }
         Ok(())
     }
@@ -383,7 +386,7 @@ impl Jobs {
         let report = match self.evaluate_and_record(order, cancel).await {
             Ok(report) => report,
             Err(Ended::Cancelled) => return,
-            // No predictions, so that the coordinator does not wait for a report that cannot come.
+            // Send an empty report, so that the coordinator does not wait for one.
             Err(Ended::Declined(_, detail) | Ended::Failed(_, detail)) => {
                 tracing::warn!(%run, round, detail, "cannot evaluate, reporting no predictions");
                 message::report(run, *round, Judged::default(), self.tells_scores)
@@ -430,7 +433,7 @@ impl Jobs {
         .await
     }
 
-    /// The buffers that belong to a model to be evaluated, if it has such.
+    /// Downloads the buffers of the model to evaluate, if it has any.
     async fn buffers(
         &mut self,
         order: &Evaluation,
@@ -443,7 +446,7 @@ impl Jobs {
     }
 }
 
-/// Reports why a job did not come to its end.
+/// Tells the coordinator why a job did not complete.
 async fn decline(line: &mut Line, run: &RunId, round: u64, ended: Ended, cancel: &CancellationToken) {
     let (reason, detail) = match ended {
         Ended::Cancelled => return tracing::info!(%run, round, "stopped"),
@@ -456,7 +459,7 @@ async fn decline(line: &mut Line, run: &RunId, round: u64, ended: Ended, cancel:
     tell(line, Body::Decline(decline), cancel).await;
 }
 
-/// Says something that must be heard: waits for a session.
+/// Sends a message, waiting for a session if there is none.
 async fn tell(line: &mut Line, body: Body, cancel: &CancellationToken) {
     let telling = async {
         if let Ok(live) = line.live().await {
@@ -479,7 +482,8 @@ fn wanted<'a>(order: &'a Assignment, name: &str) -> Result<&'a Wanted, Ended> {
     found.ok_or_else(|| Ended::Declined(DeclineReason::Spec, format!("the assignment lacks vector `{name}`")))
 }
 
-/// A model's length can follow from the data, for example from the number of classes.
+/// Checks a vector's length. A mismatch counts as data-dependent, because the model's length can depend on
+/// the number of classes.
 fn check_length(vector: &Wanted, length: usize) -> Result<(), Ended> {
     if vector.length == length as u64 {
         return Ok(());
@@ -490,7 +494,7 @@ fn check_length(vector: &Wanted, length: usize) -> Result<(), Ended> {
     Err(Ended::Failed(DeclineReason::Spec, detail))
 }
 
-/// Digest of the payload in a header that this worker made.
+/// Returns the payload digest from a header that this worker built.
 fn digest_of(header: &v1::UploadHeader) -> Digest {
     Digest::from_bytes(&header.digest).expect("the header was made from a digest")
 }

@@ -1,4 +1,4 @@
-//! Whole jobs against a coordinator on a real socket, with a toy objective.
+//! Tests complete jobs against a mock coordinator on a real socket, with a toy objective.
 
 mod policy;
 mod secure;
@@ -34,16 +34,16 @@ use tonic_health::pb::{
 };
 use training::{EvaluateJob, LocalResult, Progress, Report, Scores, TrainError, TrainJob};
 
-/// Length of a model: five chunks.
+/// Model length, which spans five chunks.
 const LENGTH: usize = 300_000;
-/// Rounds at and above train until they are cancelled.
+/// Rounds with this number or higher train until they are cancelled.
 const ENDLESS: u64 = 100;
-/// This round takes a second, cancelled or not, once it has begun.
+/// This round takes one second and ignores cancellation.
 const STUBBORN: u64 = 50;
-/// This round trips over a bug.
+/// This round panics.
 const BUG: u64 = 66;
 
-/// Halves the weights: the upload is a function of the model alone.
+/// A trainer that halves the weights, so that the upload depends only on the model.
 struct Halving {
     trained: Arc<AtomicU32>,
 }
@@ -134,7 +134,7 @@ fn model(scale: f32) -> Vector {
     Arc::new((0..LENGTH).map(|i| scale * (1.0 + i as f32)).collect())
 }
 
-/// Round `round` of FedAvg from the model that is held as `w`.
+/// Builds a FedAvg assignment for `round` with the model `w`.
 fn assignment(round: u64, w: &v1::VectorRef) -> v1::Assignment {
     v1::Assignment {
         run: "r-1".into(),
@@ -150,7 +150,7 @@ fn assignment(round: u64, w: &v1::VectorRef) -> v1::Assignment {
     }
 }
 
-/// Round `round` of SCAFFOLD, control variate included.
+/// Builds a SCAFFOLD assignment for `round`, including the control variate.
 fn scaffold(coordinator: &Coordinator, round: u64, committed: Option<u64>) -> v1::Assignment {
     let w = coordinator.hold(&model(1.0));
     let c = coordinator.hold(&Arc::new(vec![0.25; LENGTH]));
@@ -159,7 +159,7 @@ fn scaffold(coordinator: &Coordinator, round: u64, committed: Option<u64>) -> v1
     v1::Assignment { spec, committed, vectors: vec![w.clone(), c], ..assignment(round, &w) }
 }
 
-/// Waits until the worker has done what it was told: jobs are done in order, and this is one.
+/// Waits for all earlier jobs by requesting an evaluation. Jobs run in order.
 async fn idle(session: &mut Conversation, w: &v1::VectorRef) {
     let mut evaluated = spec("fedavg");
     evaluated.evaluation.federated = true;
@@ -176,7 +176,7 @@ async fn idle(session: &mut Conversation, w: &v1::VectorRef) {
     assert_eq!((report.predictions, report.correct, report.loss_sum), (LENGTH as u64, 1, 2.0));
 }
 
-/// `delta` of halving `w`, as bytes and their digest.
+/// Returns the bytes and digest of the `delta` that results from halving `w`.
 fn halved(w: &Vector) -> (Vec<u8>, Vec<u8>) {
     let delta: Vector = Arc::new(w.iter().map(|w| w * 0.5 - w).collect());
     (bytes_of(&delta).to_vec(), Digest::of_vector(&delta).0.to_vec())
@@ -254,7 +254,7 @@ async fn client_state_survives_a_restart_and_its_loss_is_declined() {
     let mut coordinator = Coordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
     let mut digests = Vec::new();
-    // Round 0 counts, round 1 does not, so that round 2 starts from the state of round 0.
+    // Round 0 is aggregated and round 1 is not, so round 2 starts from the state of round 0.
     for (round, committed) in [(0, None), (1, Some(0)), (2, Some(0))] {
         let worker = Worker::start(&coordinator, dir.path());
         let session = coordinator.session().await;
@@ -354,7 +354,7 @@ async fn abandoned_training_stops_and_shutdown_does_not_wait_for_it() {
     let began = Instant::now();
     worker.stop().await;
     assert!(began.elapsed() < Duration::from_secs(5));
-    // The lock is gone with the worker.
+    // The stopped worker has released its lock.
     States::open(dir.path(), &"w1".parse().unwrap()).unwrap();
 }
 
@@ -375,7 +375,7 @@ fn free_address() -> SocketAddr {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-/// The next change of a service's status.
+/// Waits for the next change of a service's status.
 async fn told(changes: &mut Streaming<HealthCheckResponse>) -> ServingStatus {
     timeout(Duration::from_secs(20), changes.message()).await.expect("no change").unwrap().unwrap().status()
 }
@@ -426,7 +426,7 @@ async fn health_follows_the_session_and_the_drain() {
     timeout(Duration::from_secs(20), closed).await.expect("the port is open still");
 }
 
-/// Asks for metrics as Prometheus does.
+/// Scrapes the metrics as Prometheus would.
 async fn metrics_at(address: SocketAddr, host: &str) -> String {
     let mut stream = loop {
         match TcpStream::connect(address).await {

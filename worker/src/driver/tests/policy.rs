@@ -1,4 +1,4 @@
-//! A site's policy against a coordinator on a real socket: limits, hidden failures and the disclosure record.
+//! Tests a site's policy against a mock coordinator: limits, hidden failures and the disclosure record.
 
 use super::*;
 use crate::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
@@ -6,7 +6,7 @@ use crate::disclosures::{Disclosure, DisclosureKind, DisclosureLog};
 const LOCAL_NOISE: &str = "[privacy]\nunit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\n\
     clip_norm=1.0\ndelta=1e-5\nsampling={kind='everyone'}\n";
 
-/// A worker with a data set `d` and these keys, and its session.
+/// Starts a worker with the data set `d` and the given configuration keys, and accepts its session.
 async fn site(keys: &str) -> (Coordinator, TempDir, Worker, Conversation) {
     let mut coordinator = Coordinator::start().await;
     let dir = tempfile::tempdir().unwrap();
@@ -87,12 +87,12 @@ async fn progress_of_a_private_run_counts_no_steps() {
     session
         .order(Order::Assignment(v1::Assignment { spec: noised(1.0), ..assignment(ENDLESS, &held) }))
         .await;
-    // A report that follows the steps would come before the first one by the clock.
+    // A step-driven report would arrive before the first timer-driven one.
     let mut progress = v1::Progress::default();
     while progress.phase() != v1::Phase::Training {
         progress = session.progress(Duration::from_secs(30)).await.expect("no report");
     }
-    // First, since a failed assertion would wait for the endless training.
+    // Stop the worker first, because a failed assertion would otherwise wait for the endless training.
     worker.stop().await;
     assert_eq!((progress.done, progress.due), (1, 0));
 }

@@ -1,17 +1,17 @@
-//! Secure aggregation against a coordinator on a real socket: what leaves a worker, and when.
+//! Tests what a worker sends under secure aggregation, and when, against a mock coordinator.
 
 use super::*;
 use crate::secure::Secure;
 use masks::{Circle, FederationSecret, Introduction, MaskKey, Terms, VouchingKey, Width};
 use proto::{secure, spec::SecureSpec};
 
-/// A worker whose owner has the secret.
+/// Starts a worker that has the federation secret.
 fn masking(coordinator: &Coordinator, dir: &Path) -> Worker {
     let secure = Some(Secure::new(FederationSecret([9; 32])));
     Worker::configured(Config { secure, ..config(coordinator, dir) })
 }
 
-/// Round 0 of a secure run. Updates of the model fit the fixed point.
+/// Builds round 0 of a secure run, with a model whose updates fit the fixed-point range.
 fn secure_assignment(coordinator: &Coordinator) -> v1::Assignment {
     let mut spec = spec("fedavg");
     spec.secure = Some(SecureSpec::default());
@@ -24,7 +24,7 @@ async fn introduction(session: &mut Conversation) -> Introduction {
     secure::introduction(&said).unwrap()
 }
 
-/// The members of the round: the worker and two others.
+/// Builds a masking group of the worker and two others.
 fn members(worker: Introduction, assignment: &v1::Assignment) -> v1::Mask {
     let other = |name: &str, seed: u8| {
         Introduction::new("r-1", name, &MaskKey::new([seed; 32]), &VouchingKey::new(&[seed; 32]))

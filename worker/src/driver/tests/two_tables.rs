@@ -1,8 +1,10 @@
-//! Non-interference at a site with a budget: two workers whose tables differ in one cell get the same seeded jobs, and
-//! must send the same messages. Only the bytes of a noised update and progress reports, which follow the clock, may differ.
+//! Tests non-interference at a site with a privacy budget.
 //!
-//! The coordinator here asks for anything, also for jobs that a real one would not derive from the run file.
-//! `tests/mutations.sh` plants known leaks in the worker and checks that this test finds each.
+//! Two workers whose tables differ in one cell get the same seeded jobs and must send the same messages. Only
+//! the bytes of a noised update and the timer-driven progress reports may differ.
+//!
+//! The mock coordinator requests every kind of job, including those that a real one would not derive from the
+//! run file. `tests/mutations.sh` plants known leaks in the worker and checks that this test finds each.
 
 use super::*;
 use algorithms::seed;
@@ -11,7 +13,7 @@ use training::EngineTrainer;
 
 const ROWS: usize = 60;
 const COLUMNS: [&str; 6] = ["id", "age", "crp", "hiv", "dose", "diagnosis"];
-/// Column and content of the cell that the second table has instead.
+/// Changes to apply to the second table, as column index and new cell content.
 const CHANGES: [(usize, &str); 14] = [
     (1, "97"),
     (1, "1e18"),
@@ -58,7 +60,7 @@ const DP_SGD: &str = "[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism=
 const LOCAL_GAUSSIAN: &str =
     "[privacy]\nunit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\ndelta=1e-5\n";
 
-/// Seeded choices.
+/// A seeded random number generator for test choices.
 struct Choices(u64);
 
 impl Choices {
@@ -87,7 +89,7 @@ fn table(change: Option<(usize, usize, &str)>) -> String {
     std::iter::once(COLUMNS.join(",") + "\n").chain((0..ROWS).map(line)).collect()
 }
 
-/// A valid run file. `mechanism` is the one kind of privacy that the site's ledger counts.
+/// Generates a valid run file. `mechanism` is the privacy mechanism that the site's ledger tracks.
 fn run_file(choices: &mut Choices, mechanism: &str) -> RunSpec {
     loop {
         let is_private = choices.below(3) > 0;
@@ -122,7 +124,7 @@ fn run_file(choices: &mut Choices, mechanism: &str) -> RunSpec {
     }
 }
 
-/// Length of the model: by the schema, or as the first table would make it without one.
+/// Returns the model's length, from the schema if there is one and otherwise from the first table.
 fn model_length(spec: &RunSpec, first_table: &mut EngineTrainer) -> usize {
     let Some(Content::Table(table)) = spec.data.schema.as_ref().map(proto::spec::schema::Schema::content)
     else {
@@ -163,8 +165,8 @@ impl Site {
         Self { coordinator, session, config, _running: AbortOnDropHandle::new(running), _folder: folder }
     }
 
-    /// Asks for every kind of job (the first request is for a schema or for initial weights, by the run file), and
-    /// returns all answers with the digests of noised updates left out.
+    /// Requests every kind of job and returns all responses, without the digests of noised updates. The run
+    /// file determines whether the first request is for a schema or for initial weights.
     async fn answers(&mut self, run: &str, spec: &RunSpec, weights: &Vector) -> Vec<String> {
         let model = self.coordinator.hold(weights);
         let (run, json) = (run.to_owned(), spec.to_json());

@@ -1,4 +1,4 @@
-//! A provider that speaks gRPC: the same answers, retries and budget as over HTTP.
+//! Tests that a gRPC provider has the same responses, retries and budget as an HTTP one.
 
 use crate::Config;
 use crate::provider::{
@@ -26,16 +26,16 @@ use tonic::{
     transport::{Server, server::TcpIncoming},
 };
 
-/// What the provider does with a request.
+/// The mock provider's reaction to a request.
 #[derive(Debug, Clone, Copy)]
 enum Does {
     /// Answers with this version of its model.
     Answer(&'static str),
-    /// Fails, and names a time to wait in milliseconds.
+    /// Fails with this code and an optional retry delay in milliseconds.
     Fail(Code, Option<&'static str>),
     /// Leaves out the last score.
     Shorten,
-    /// Says nothing.
+    /// Never responds.
     Ponder,
 }
 
@@ -80,7 +80,7 @@ impl Provider for Moody {
     }
 }
 
-/// A provider on this machine that does one thing after the other, the last for ever.
+/// Starts a local provider that performs the reactions in order and then repeats the last one.
 fn provider(does: &[Does]) -> (SocketAddr, Seen, Arc<Mutex<Vec<String>>>) {
     let moody = Moody { does: does.to_vec(), seen: Seen::default(), keys: Arc::default() };
     let (seen, keys) = (Arc::clone(&moody.seen), Arc::clone(&moody.keys));

@@ -1,4 +1,5 @@
-//! A provider that is busy, breaks off, changes its model or refuses, and budgets that a crash does not stretch.
+//! Tests providers that are busy, disconnect, change their model or reject requests, and that a crash cannot
+//! exceed the budget.
 
 mod grpc;
 
@@ -17,26 +18,26 @@ use std::{
     time::Duration,
 };
 
-/// What the provider does with a request.
+/// The mock provider's reaction to a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Does {
     /// Answers with this version of its model.
     Answer(&'static str),
-    /// Says this status, and this header.
+    /// Responds with this status and header.
     Say(&'static str, &'static str),
-    /// Says this status, and this text.
+    /// Responds with this status and body.
     Tell(&'static str, &'static str),
-    /// Sends half of its answer and hangs up.
+    /// Sends half of its response and disconnects.
     Half,
-    /// Says nothing, and does not hang up.
+    /// Never responds and keeps the connection open.
     Ponder,
 }
 
 /// Requests that arrived.
 type Seen = Arc<Mutex<Vec<Value>>>;
 
-/// A provider on this machine that does one thing after the other, the last for ever. Its score of a class is the sum of the
-/// input times the number of the class.
+/// Starts a local provider that performs the reactions in order and then repeats the last one. A class's
+/// score is the sum of the input times the class index.
 fn provider(does: &[Does]) -> (String, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/score", listener.local_addr().unwrap());
@@ -45,7 +46,7 @@ fn provider(does: &[Does]) -> (String, Seen) {
     thread::spawn(move || {
         for stream in listener.incoming() {
             let (stream, told, does) = (stream.unwrap(), Arc::clone(&told), does.clone());
-            // A connection stays open until one side is tired of it; that of a killed worker for ever.
+            // Use one thread per connection, because a killed worker's connection stays open forever.
             thread::spawn(move || {
                 while let Some(request) = read(&stream) {
                     let at = told.lock().unwrap().len();
@@ -74,7 +75,7 @@ fn read(stream: &TcpStream) -> Option<Value> {
     serde_json::from_slice(&body).ok()
 }
 
-/// Gives whether the connection stays.
+/// Responds to a request and returns whether to keep the connection open.
 fn answer(mut stream: &TcpStream, request: &Value, does: Does) -> bool {
     let (status, header, body) = match does {
         Does::Ponder => return true,
@@ -107,12 +108,12 @@ fn client(folder: &Path, url: &str, queries: u64) -> Client {
     Client::new("ward", &provider, &config).unwrap()
 }
 
-/// Asks for images of 1 × 2 pixels.
+/// Queries the scores of images of 1 × 2 pixels.
 fn ask(client: &Client, inputs: &[f32]) -> Result<Vec<f32>, Unanswered> {
     patiently(client, Question { inputs, shape: [1, 1, 2], classes: 2 })
 }
 
-/// Asks until the answer is there.
+/// Polls until the response arrives.
 pub(super) fn patiently(client: &Client, question: Question<'_>) -> Result<Vec<f32>, Unanswered> {
     loop {
         let answer = client.scores(question);
@@ -230,7 +231,7 @@ fn the_same_inputs_in_another_question_are_another_request() {
     let client = client(folder.path(), &url, 100);
     client.begin();
     for (shape, classes) in [([1, 1, 2], 2), ([1, 2, 1], 2), ([1, 1, 2], 3)] {
-        // There are answers for two classes only.
+        // The mock only returns scores for two classes.
         let answer = patiently(&client, Question { inputs: &FOUR[..2], shape, classes });
         assert_eq!(answer.is_ok(), classes == 2, "{answer:?}");
     }
@@ -260,7 +261,7 @@ fn a_worker_that_is_killed_never_asks_more_than_its_budget() {
                 _ => assert!(asked() <= 2_500),
             }
         }
-        // Killed: nothing is given back.
+        // Simulate a kill, which skips the refund on drop.
         std::mem::forget(client);
     }
     assert!(asked() > 1_000, "{} were asked for", asked());
@@ -278,7 +279,7 @@ fn a_budget_that_is_damaged_or_too_small_asks_nothing() {
     drop(small);
     std::fs::write(folder.path().join("queries/ward.json"), "{").unwrap();
     let error = ask(&client(folder.path(), &url, 100), &FOUR).unwrap_err().to_string();
-    assert!(error.contains("nobody knows how much was asked"), "{error}");
+    assert!(error.contains("the number of queries sent to"), "{error}");
     assert_eq!(seen.lock().unwrap().len(), 0);
 }
 

@@ -1,5 +1,7 @@
-//! DP-SGD for custom models: the trial before a run's first step, the secret seeds of the model's random draws, and
-//! the rule that a record without a usable gradient counts as zero.
+//! DP-SGD for custom models.
+//!
+//! This module tests the model before a run's first step, derives secret seeds for its randomness, and treats
+//! a record without a usable gradient as zero.
 
 use super::{ClientData, Objective, ObjectiveError};
 use crate::{
@@ -10,14 +12,18 @@ use privacy::sampler::Key;
 use rand_chacha::rand_core::Rng;
 use std::{cell::Cell, collections::BTreeSet};
 
-/// Largest relative error of a clipped gradient's norm: as much as [`RecordBound`] is below the accounted norm.
+/// Maximum relative error of a clipped gradient's norm. [`RecordBound`] is below the accounted norm by this
+/// margin.
 const ROUNDING: f64 = 1.0 / 1_048_576.0;
-/// Streams of a step's key. The noise and the sampling of records use streams 0 and 1, which these do not reveal.
+/// Random streams of a step's key. They reveal nothing about streams 0 and 1, which the noise and the record
+/// sampling use.
 const SEED_STREAM: u32 = 16;
 const TRIAL_STREAM: u32 = 17;
-/// Records that the trial tries. If half of a site's records are usable, all of these fail with probability 2^-64.
+/// Maximum number of records in the trial. If half of a site's records are usable, all 64 fail with
+/// probability 2^-64.
 const TRIAL_RECORDS: usize = 64;
-/// So small that a model which does not clip exceeds it with practically any record.
+/// Clipping bound for the trial. It is small enough that a model which does not clip exceeds it on almost any
+/// record.
 const TRIAL_BOUND: RecordBound = RecordBound { norm: 1.0 / 8192.0, by_layer: false };
 
 /// A client's records, and the model that computes their gradients.
@@ -28,14 +34,14 @@ pub(super) struct PrivateRecords<'a, O> {
     pub(super) count: usize,
 }
 
-/// What a model returned for a group of records.
+/// Classification of the gradient sum that a model returned for a group of records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sum {
     Usable,
     Zero,
     /// The model failed, or the sum is not finite.
     Failed,
-    /// Longer than the sum of so many clipped gradients can be.
+    /// The norm exceeds the maximum for this number of clipped gradients.
     TooLong,
 }
 
@@ -70,7 +76,7 @@ impl<O: Objective> PrivateRecords<'_, O> {
         Err(ObjectiveError::Model(text.into()))
     }
 
-    /// Does the local run of a private job.
+    /// Performs the local run of a DP-SGD job.
     pub(super) fn train(
         self,
         job: &TrainJob,
@@ -87,7 +93,7 @@ impl<O: Objective> PrivateRecords<'_, O> {
         })
     }
 
-    /// Overwrites `sum` by the clipped sum of a group. Errors that a record can cause stay in the site's log.
+    /// Writes a group's clipped gradient sum to `sum`. Errors that a record can cause stay in the site's log.
     fn sum(
         &mut self,
         w: &[f32],
@@ -124,13 +130,14 @@ fn classify(sum: &[f32], records: usize, bound: RecordBound) -> Sum {
     }
 }
 
-/// Seed of the model's random draws in a step, below 2^52. All groups of the step share it and the model combines it
-/// with each record's index, so a record's draws do not depend on which other records were sampled.
+/// Returns the model's random seed for a step, below 2^52. All groups of the step share it and the model
+/// combines it with each record's index, so a record's randomness does not depend on which other records were
+/// sampled.
 fn step_seed(key: &Key, step: u64) -> u64 {
     key.release(step).stream(SEED_STREAM, 0).next_u64() >> 12
 }
 
-/// The steps of one local run.
+/// Source of clipped gradients for the steps of one local run.
 struct Steps<'a, 'b, O> {
     records: PrivateRecords<'a, O>,
     key: &'b Key,

@@ -1,4 +1,4 @@
-//! Private steps and run boundaries, with a model whose records each behave in a chosen way.
+//! Tests of DP-SGD steps and run boundaries, using a model with scripted behaviour for each record.
 
 use crate::{
     LocalNoise, LocalResult, PrivacyPlan, RecordBound, Share, Train, TrainError, TrainJob,

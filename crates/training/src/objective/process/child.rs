@@ -1,4 +1,4 @@
-//! Start and end of a model's process.
+//! Starts and stops a model's subprocess.
 
 use super::Command;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -16,21 +16,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Tells a process of the Python package that its standard input is the line.
+/// Environment variable that makes the Python package use standard input as its socket.
 const SOCKET: &str = "STARLING_MODEL_SOCKET";
-/// Time for a process to end after the line was closed, and after SIGTERM.
+/// Grace periods for the process to exit after its socket is closed, and after SIGTERM.
 const CLOSING: Duration = Duration::from_secs(10);
 const TERMINATING: Duration = Duration::from_secs(5);
 
-/// Process that this program has started, in a group of its own.
+/// A child process that runs in its own process group.
 #[derive(Debug)]
 pub(super) struct Running(Child);
 
 impl Running {
-    /// Starts the command; its standard input is the line, so that no descriptor is inherited by number.
+    /// Starts the command with the socket as its standard input, so that no descriptor is inherited by
+    /// number.
     ///
     /// # Errors
-    /// If there is no such program or folder.
+    /// Fails if the binary or the working directory does not exist.
     pub(super) fn start(command: &Command) -> io::Result<(Self, UnixStream)> {
         let (ours, theirs) = UnixStream::pair()?;
         let (program, arguments) = command.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -40,23 +41,26 @@ impl Running {
         if let Some(dir) = &command.dir {
             process.current_dir(dir);
         }
-        // `process` holds the other end until it is dropped: the process's death would not be seen.
+        // Drop `process` to close our copy of the child's socket end. Otherwise the child's exit would go
+        // unnoticed.
         let child = process.spawn()?;
         drop(process);
-        // When memory runs out, Linux then kills the model's process and not this one. Other systems have no such file.
+        // Make the Linux OOM killer choose the model's process over this one. Other systems have no such
+        // file.
         let _ = std::fs::write(format!("/proc/{}/oom_score_adj", child.id()), "1000");
         Ok((Self(child), ours))
     }
 
-    /// How it ended, if it does so soon, and `where_told` more is known.
+    /// Waits briefly for the process to exit and describes the outcome. `where_told` names the place with
+    /// more details.
     pub(super) fn ending(&mut self, where_told: &str) -> String {
         match self.wait(Duration::from_secs(2)) {
             Some(status) => describe(status, where_told),
-            None => "closed its line".to_owned(),
+            None => "closed its connection".to_owned(),
         }
     }
 
-    /// Ends it at once: it does not listen.
+    /// Kills the process group immediately, for a process that does not respond.
     pub(super) fn kill(&mut self) {
         let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
     }
@@ -76,7 +80,7 @@ impl Running {
 }
 
 impl Drop for Running {
-    /// Ends it and what it has started: the line is closed already.
+    /// Stops the process and its descendants. The socket is already closed.
     fn drop(&mut self) {
         let group = Pid::from_child(&self.0);
         for (patience, signal) in [(CLOSING, Signal::TERM), (TERMINATING, Signal::KILL)] {
@@ -86,7 +90,7 @@ impl Drop for Running {
             let _ = kill_process_group(group, signal);
         }
         let _ = self.0.wait();
-        // Loaders may have outlived their parent.
+        // Data loader processes may have outlived their parent.
         let _ = kill_process_group(group, Signal::KILL);
     }
 }

@@ -1,5 +1,6 @@
-//! Frames on the socket between this program, which asks, and a model's process, which answers: a length
-//! (u32, little endian) and a JSON object.
+//! Request and response framing on the socket to a model's process.
+//!
+//! Each frame is a little-endian `u32` length followed by a JSON object.
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde_json::Value;
@@ -10,45 +11,49 @@ use std::{
     time::Duration,
 };
 
-/// Largest answer; vectors do not travel here.
+/// Maximum response size in bytes. Vectors are passed in shared memory instead.
 const FRAME_MAX: u32 = 64 << 20;
-/// Silence after which the worker's log says that it waits. There is no time limit for a step: a first
-/// compilation may take minutes, and the round has its deadline.
+/// Interval at which the worker logs that it is still waiting. A step has no timeout, because an initial
+/// compilation may take minutes and the round has its own deadline.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// This program's end of the socket.
+/// The worker's end of the socket.
 #[derive(Debug)]
 pub(super) struct Line(UnixStream);
 
 impl Line {
+    /// Wraps a socket, using the default read timeout.
+    ///
     /// # Errors
-    /// If the socket takes no time limit.
+    /// Fails if the read timeout cannot be set.
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
         Self::with_pauses(stream, PATIENCE)
     }
 
-    /// A line for [`Self::ask_while`], which looks up whenever nothing came for so long.
+    /// Wraps a socket for [`Self::ask_while`], whose callback runs after each `pause` without data.
     ///
     /// # Errors
-    /// If the socket takes no time limit.
+    /// Fails if the read timeout cannot be set.
     pub(super) fn with_pauses(stream: UnixStream, pause: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(pause))?;
         Ok(Self(stream))
     }
 
-    /// Asks, and waits for the answer. A file whose descriptor is given is passed to the other side.
+    /// Sends a request and waits for the response. If `file` is given, its descriptor is passed to the
+    /// process.
     ///
     /// # Errors
-    /// If the other side is gone, or what it sends is no frame.
+    /// Fails if the process has disconnected or sends an invalid frame.
     pub(super) fn ask(&mut self, question: &Value, file: Option<&dyn AsFd>) -> io::Result<Value> {
         self.send(question, file)?;
         self.answer()
     }
 
-    /// Asks as [`Self::ask`] does, and gives up as soon as `pause` fails, which is called whenever nothing comes.
+    /// Sends a request like [`Self::ask`], calling `pause` on each read timeout. Stops waiting if `pause`
+    /// fails.
     ///
     /// # Errors
-    /// Those of [`Self::ask`] and of `pause`.
+    /// Returns the errors of [`Self::ask`] and of `pause`.
     pub(super) fn ask_while(
         &mut self,
         question: &Value,
@@ -61,7 +66,7 @@ impl Line {
 
     fn send(&mut self, question: &Value, file: Option<&dyn AsFd>) -> io::Result<()> {
         let body = question.to_string();
-        let length = u32::try_from(body.len()).map_err(|_| invalid("a question of more than 4 GiB"))?;
+        let length = u32::try_from(body.len()).map_err(|_| invalid("the request is larger than 4 GiB"))?;
         let frame = [&length.to_le_bytes(), body.as_bytes()].concat();
         match file {
             Some(file) => self.send_with(&frame, file),
@@ -69,16 +74,16 @@ impl Line {
         }
     }
 
-    /// Tells the other side to leave what it does; an answer comes all the same.
+    /// Asks the process to cancel the current request. The process still sends a response.
     ///
     /// # Errors
-    /// If the other side is gone.
+    /// Fails if the process has disconnected.
     pub(super) fn cancel(&mut self) -> io::Result<()> {
         let body = br#"{"ask":"cancel"}"#;
         self.0.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat())
     }
 
-    /// Says goodbye; the other side may be gone already.
+    /// Sends a close request and shuts down the socket. The process may already have exited.
     pub(super) fn close(&mut self) {
         let body = br#"{"ask":"close"}"#;
         let _ = self.0.write_all(&[&(body.len() as u32).to_le_bytes(), &body[..]].concat());
@@ -96,10 +101,10 @@ impl Line {
         self.0.write_all(&frame[sent..])
     }
 
-    /// Waits for the next answer to a question that has several.
+    /// Waits for the next response to a request that has several.
     ///
     /// # Errors
-    /// Those of [`Self::ask`].
+    /// Same as [`Self::ask`].
     pub(super) fn answer(&mut self) -> io::Result<Value> {
         let mut waited = Duration::ZERO;
         self.answer_while(&mut || {
@@ -114,11 +119,12 @@ impl Line {
         self.read(&mut head, pause)?;
         let length = u32::from_le_bytes(head);
         if length > FRAME_MAX {
-            return Err(invalid("an answer of more than 64 MiB"));
+            return Err(invalid("the response is larger than 64 MiB"));
         }
         let mut body = vec![0; length as usize];
         self.read(&mut body, pause)?;
-        serde_json::from_slice(&body).map_err(|error| invalid(&format!("an answer that is no JSON: {error}")))
+        serde_json::from_slice(&body)
+            .map_err(|error| invalid(&format!("the response is not valid JSON: {error}")))
     }
 
     fn read(&mut self, mut into: &mut [u8], pause: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {

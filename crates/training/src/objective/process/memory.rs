@@ -1,4 +1,5 @@
-//! Weights, gradient and the vectors of a plan in a file in memory that both sides map, so that vectors need no frames.
+//! Shares the weights, the gradient and the plan's vectors with a model's process through a memory-mapped
+//! file.
 
 use memmap2::{MmapMut, MmapOptions, MmapRaw};
 use std::{
@@ -8,32 +9,33 @@ use std::{
     sync::Arc,
 };
 
-/// Parts begin at a multiple of this.
+/// Alignment of each vector in bytes.
 const PAGE: usize = 4_096;
 
-/// Memory that this program and a model's process share. Between a question and its answer it is the
-/// process's, otherwise this program's.
+/// Memory shared with a model's process. The process owns it between a request and its response. At all other
+/// times the worker owns it.
 #[derive(Debug)]
 pub(super) struct SharedMemory {
     file: File,
     map: MmapMut,
-    /// Scalars of each vector.
+    /// Length of each vector.
     scalars: usize,
-    /// Names of the vectors behind weights and gradient.
+    /// Names of the additional vectors, which follow the weights and the gradient.
     others: Vec<&'static str>,
-    /// Second map of the file, for a local run to work in. Kept here, so that no other vector gets its address.
+    /// Second mapping of the file, lent to local runs. It stays mapped so that no other vector can reuse its
+    /// address.
     lent: Option<Arc<MmapRaw>>,
 }
 
 impl SharedMemory {
-    /// Room for weights, gradient and vectors of these names.
+    /// Allocates space for the weights, the gradient and the named additional vectors.
     ///
     /// # Errors
-    /// If there is no memory for them.
+    /// Fails if the memory cannot be allocated.
     pub(super) fn new(scalars: usize, others: Vec<&'static str>) -> io::Result<Self> {
         let file = create(((2 + others.len()) * Self::second(scalars)) as u64)?;
-        // SAFETY: the file keeps its length, and the process writes to it only between a question and its
-        // answer, when no reference to the map is alive here.
+        // SAFETY: the file's length is fixed. The process writes to it only between a request and its
+        // response, when no reference to the mapping is alive here.
         #[allow(unsafe_code, reason = "two processes look at the same vectors")]
         let map = unsafe { MmapMut::map_mut(&file)? };
         Ok(Self { file, map, scalars, others, lent: None })
@@ -43,7 +45,7 @@ impl SharedMemory {
         (scalars * 4).next_multiple_of(PAGE).max(PAGE)
     }
 
-    /// File that the process maps.
+    /// Returns the file that the process maps.
     pub(super) fn file(&self) -> &File {
         &self.file
     }
@@ -53,46 +55,46 @@ impl SharedMemory {
         (2 + self.others.len()) * Self::second(self.scalars)
     }
 
-    /// Start of the gradient, in bytes.
+    /// Returns the byte offset of the gradient.
     pub(super) fn gradient_at(&self) -> usize {
         Self::second(self.scalars)
     }
 
-    /// Place in bytes of each vector, by name.
+    /// Returns the name and byte offset of each vector.
     pub(super) fn places(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let names = ["weights", "gradient"].into_iter().chain(self.others.iter().copied());
         names.enumerate().map(|(number, name)| (name, number * Self::second(self.scalars)))
     }
 
-    /// Whether there is a vector for each of these names.
+    /// Returns whether all the named vectors exist.
     pub(super) fn has(&self, names: &[&'static str]) -> bool {
         names.iter().all(|name| self.others.contains(name))
     }
 
-    /// The vector of that name behind weights and gradient.
+    /// Returns the additional vector with this name.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if there is no such vector.
     pub(super) fn other(&mut self, name: &str) -> &mut [f32] {
         let number = self.others.iter().position(|other| *other == name).expect("memory was made for it");
         let at = (2 + number) * Self::second(self.scalars);
         bytemuck::cast_slice_mut(&mut self.map[at..][..self.scalars * 4])
     }
 
-    /// Weights, then buffers.
+    /// Returns the weights, followed by the buffers.
     pub(super) fn weights(&mut self) -> &mut [f32] {
         bytemuck::cast_slice_mut(&mut self.map[..self.scalars * 4])
     }
 
-    /// Gradient that the last question left.
+    /// Returns the gradient written by the last request.
     pub(super) fn gradient(&self) -> &[f32] {
         bytemuck::cast_slice(&self.map[self.gradient_at()..][..self.scalars * 4])
     }
 
-    /// Lends the first `trained` weights and their gradient, for a local run to work in.
+    /// Lends the first `trained` weights and their gradient to a local run.
     ///
     /// # Errors
-    /// If there is no address space for a second map.
+    /// Fails if the file cannot be mapped a second time.
     pub(super) fn lend(&mut self, trained: usize) -> io::Result<[SharedVector; 2]> {
         let map = match self.lent.take().filter(|map| Arc::strong_count(map) == 1) {
             Some(map) => map,
@@ -104,14 +106,14 @@ impl SharedMemory {
         Ok([part(0), part(gradient)])
     }
 
-    /// Whether a vector that begins here is the lent weights or, with `gradient`, the lent gradient.
+    /// Returns whether `vector` starts at the lent weights or, if `gradient` is true, at the lent gradient.
     pub(super) fn is_lent(&self, vector: &[f32], gradient: bool) -> bool {
         let at = if gradient { self.gradient_at() } else { 0 };
         self.lent.as_ref().is_some_and(|map| map.as_ptr() as usize + at == vector.as_ptr() as usize)
     }
 }
 
-/// Vector in memory that a model's process sees, too.
+/// A vector in memory that is shared with a model's process.
 #[derive(Debug)]
 pub struct SharedVector {
     map: Arc<MmapRaw>,
@@ -122,9 +124,9 @@ impl Deref for SharedVector {
     type Target = [f32];
 
     fn deref(&self) -> &[f32] {
-        // SAFETY: the range lies in the map and begins at a page, and nobody else here has this part of this map. The
-        // process writes to it only between a question and its answer: then references to it are alive here, but
-        // nothing is read or written through them.
+        // SAFETY: the range lies within the mapping and is page-aligned, and no other value here refers to
+        // this part of this mapping. The model's process writes to it only between a request and its
+        // response. References to it are alive during that time, but nothing is read or written through them.
         #[allow(unsafe_code, reason = "two processes look at the same vectors")]
         let bytes =
             unsafe { std::slice::from_raw_parts(self.map.as_ptr().add(self.bytes.start), self.bytes.len()) };
@@ -135,7 +137,7 @@ impl Deref for SharedVector {
 impl DerefMut for SharedVector {
     fn deref_mut(&mut self) -> &mut [f32] {
         let start = self.bytes.start;
-        // SAFETY: as in `deref`; the vector is borrowed for writing.
+        // SAFETY: as in `deref`, and the vector is borrowed mutably.
         #[allow(unsafe_code, reason = "two processes look at the same vectors")]
         let bytes =
             unsafe { std::slice::from_raw_parts_mut(self.map.as_mut_ptr().add(start), self.bytes.len()) };
@@ -148,7 +150,7 @@ fn create(bytes: u64) -> io::Result<File> {
     use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
     let file = File::from(memfd_create("starling", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     ftruncate(&file, bytes)?;
-    // A file that the process could shorten would end this program by SIGBUS.
+    // Seal the size. If the model's process could shrink the file, the worker would crash with SIGBUS.
     fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW)?;
     Ok(file)
 }

@@ -1,11 +1,12 @@
-//! Metrics as a process tells them: a sum, a weight and perhaps a function, by name.
+//! Parses the named metrics that a model's process reports. Each has a sum, a weight and an optional
+//! function.
 
 use algorithms::evaluation::{Function, Metric, Metrics};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Metrics that can be added up; the others are left out with a warning.
+/// Parses the reported metrics. Those that cannot be aggregated are skipped with a warning.
 pub(super) fn metrics(model: &str, told: &BTreeMap<String, Vec<Value>>) -> Metrics {
     let mut metrics = Metrics::default();
     for (name, parts) in told {
@@ -16,12 +17,12 @@ pub(super) fn metrics(model: &str, told: &BTreeMap<String, Vec<Value>>) -> Metri
                 let function = &parts[2];
                 tracing::warn!(
                     model,
-                    "metric `{name}` is left out: {function} is no function, expected `sqrt` or `exp`"
+                    "metric `{name}` is left out: {function} is not a known function, expected `sqrt` or `exp`"
                 );
                 continue;
             }
         };
-        // JSON has no infinity: `null` says that a sum is not finite.
+        // JSON has no infinity, so `null` represents a non-finite sum.
         let number = |at: usize| parts.get(at).and_then(Value::as_f64).unwrap_or(f64::NAN);
         if let Err(error) = metrics.insert(name, Metric::new(number(0), number(1)).with(function)) {
             tracing::warn!(model, %error, "a metric is left out");

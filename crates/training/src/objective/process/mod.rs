@@ -1,8 +1,8 @@
-//! Models in a process of their owner's: questions over a Unix socket, vectors in shared memory.
+//! Runs custom models in a separate process, with requests over a Unix socket and vectors in shared memory.
 //!
-//! A process and not a library inside this one: a fault of the model's code, or the memory that it takes, then
-//! costs a round and not the worker with its client state and privacy ledger; and any language can answer.
-//! `python/starling/wire.py` is the other end.
+//! If the model crashes or runs out of memory, only a round is lost. The worker, its client state and its
+//! privacy ledger survive. The model can also be written in any language. `python/starling/wire.py`
+//! implements the other end.
 
 mod child;
 mod line;
@@ -32,47 +32,48 @@ use serde_json::{Map, Value, json};
 use spec::ExternalModel;
 use std::{collections::BTreeMap, io, os::unix::net::UnixStream, path::PathBuf};
 
-/// Versions of the questions that this program can ask.
+/// Range of protocol versions that the worker supports.
 const PROTOCOL: [u32; 2] = [1, 1];
-/// Processes that may end one after the other without a finished step.
+/// Maximum number of consecutive process exits without a completed step.
 const DEATHS_MAX: u32 = 3;
 
-/// How a worker's owner says which process answers for a model.
+/// Command that starts the process of a custom model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Command {
-    /// Program and arguments.
+    /// The executable, followed by its arguments.
     pub command: Vec<String>,
-    /// Folder in which it starts; absent: the worker's own.
+    /// Working directory of the process. Defaults to the worker's working directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dir: Option<PathBuf>,
-    /// Environment variables beside the worker's own.
+    /// Environment variables to set in addition to the worker's own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
 }
 
-/// Process that answers for a model: started here, again if it ended, or the one that started this program.
+/// A process that serves a custom model. It is either a child process, which is restarted if it exits, or the
+/// parent process that started Starling.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     command: Option<Command>,
     threads: usize,
     live: Option<Live>,
-    /// Abilities that the last process reported.
+    /// Capabilities that the most recent process reported.
     abilities: Abilities,
-    /// Processes that ended since the last finished step.
+    /// Number of process exits since the last completed step.
     deaths: u32,
-    /// Bytes that this program's vectors of the model may need.
+    /// Maximum size in bytes of the worker's copies of the model's vectors.
     memory_limit: u64,
 }
 
 #[derive(Debug)]
 struct Live {
     line: Line,
-    /// Whether the line stays open when this ends, for the next run of this program.
+    /// Whether the connection stays open on drop, so that the next run can use it.
     is_kept: bool,
     model: Option<Opened>,
-    /// Dropped last: the line is closed by then.
+    /// Declared last, so that the connection is closed before the child is dropped.
     child: Option<Running>,
 }
 
@@ -81,28 +82,28 @@ struct Opened {
     batches: bool,
     memory: SharedMemory,
     arrangement: Arrangement,
-    /// Arrangement of the buffers, which lie behind the trained tensors.
+    /// Order of the buffers, which follow the trainable tensors.
     buffers: Arrangement,
     trained: usize,
 }
 
 impl Process {
-    /// Starts the process. `threads`: how many it may compute with.
+    /// Starts the process, allowing it `threads` compute threads.
     ///
     /// # Errors
-    /// If it cannot be started, does not answer, or speaks another version.
+    /// Fails if the process cannot be started, does not respond, or uses another protocol version.
     pub fn start(name: &str, command: Command, threads: usize) -> Result<Self, ObjectiveError> {
         let mut process = Self::new(name, Some(command), threads);
         process.revive()?;
         Ok(process)
     }
 
-    /// Greets the process that started this program, over the line between them.
+    /// Performs the handshake with the parent process over an existing socket.
     ///
-    /// `threads`: how many it may compute with; 0: as many as it has chosen itself.
+    /// `threads` limits its compute threads. With 0, the process chooses the number.
     ///
     /// # Errors
-    /// If it does not answer, or speaks another version.
+    /// Fails if the process does not respond or uses another protocol version.
     pub fn over(name: &str, line: UnixStream, threads: usize) -> Result<Self, ObjectiveError> {
         let mut process = Self::new(name, None, threads);
         let line = Line::new(line).map_err(|error| process.lost(&error))?;
@@ -111,22 +112,21 @@ impl Process {
         Ok(process)
     }
 
-    /// Leaves the line to the process open when this value is dropped: another run asks over it next, or this program
-    /// ends.
+    /// Keeps the connection open when this value is dropped, so that another run can use it.
     #[must_use]
     pub fn keeping_line(mut self) -> Self {
         self.live.iter_mut().for_each(|live| live.is_kept = true);
         self
     }
 
-    /// Refuses to open a model whose vectors need more than `bytes` of this program's memory.
+    /// Refuses to open a model whose vectors need more than `bytes` of the worker's memory.
     #[must_use]
     pub fn with_memory_limit(self, bytes: u64) -> Self {
         Self { memory_limit: bytes, ..self }
     }
 
-    /// Ends a process that this program started, with all data that it has loaded. Opening a model starts a new one,
-    /// whatever became of earlier ones. A process that started this program is left alone.
+    /// Stops a child process, which frees its data. Opening a model then starts a new process, regardless of
+    /// earlier failures. A parent process is left running.
     pub fn stop(&mut self) {
         if self.command.is_some() {
             self.live = None;
@@ -153,7 +153,7 @@ impl Process {
         Ok(())
     }
 
-    /// Starts the process if none is there.
+    /// Starts the process if it is not running.
     fn revive(&mut self) -> Result<(), ObjectiveError> {
         if self.live.is_some() {
             return Ok(());
@@ -163,8 +163,8 @@ impl Process {
         };
         if self.deaths >= DEATHS_MAX {
             return Err(ObjectiveError::Model(format!(
-                "the process of model `{}` ended {DEATHS_MAX} times without a finished step; mend it and start \
-                 this worker again",
+                "the process of model `{}` ended {DEATHS_MAX} times without a finished step; fix it and restart \
+                 this worker",
                 self.name
             )));
         }
@@ -198,10 +198,10 @@ impl Process {
         })
     }
 
-    /// The line broke: forgets the process, and says how it ended.
+    /// Handles a broken connection: discards the process and returns an error that describes its exit.
     fn lost(&mut self, error: &io::Error) -> ObjectiveError {
         self.deaths += 1;
-        tracing::warn!(model = self.name, %error, "the line to the model's process is broken");
+        tracing::warn!(model = self.name, %error, "lost the connection to the model's process");
         let child = self.live.as_mut().and_then(|live| {
             live.is_kept = false;
             live.child.take()
@@ -217,7 +217,7 @@ impl Process {
         opened.ok_or_else(|| ObjectiveError::Model(format!("model `{}` is not open", self.name)))
     }
 
-    /// Puts the run's weights where the process sees them.
+    /// Copies the run's weights into shared memory, unless they are already there.
     fn place(&mut self, w: &[f32]) -> Result<(), ObjectiveError> {
         let Opened { memory, arrangement, trained, .. } = self.model()?;
         if !memory.is_lent(w, false) {
@@ -226,7 +226,7 @@ impl Process {
         Ok(())
     }
 
-    /// Gives what the process left as the gradient.
+    /// Copies the gradient out of shared memory, unless `gradient` is that memory.
     fn fetch_gradient(&mut self, gradient: &mut [f32]) -> Result<(), ObjectiveError> {
         let Opened { memory, arrangement, trained, .. } = self.model()?;
         if !memory.is_lent(gradient, true) {
@@ -235,7 +235,7 @@ impl Process {
         Ok(())
     }
 
-    /// Makes room for more vectors, which the process sees from then on.
+    /// Adds the named vectors to the shared memory and sends the new mapping to the process.
     fn extend_memory(&mut self, names: &[&'static str]) -> Result<(), ObjectiveError> {
         let memory = &mut self.model()?.memory;
         if memory.has(names) {
@@ -249,7 +249,7 @@ impl Process {
         Ok(())
     }
 
-    /// Reads the reports of a planned run until it is over.
+    /// Reads progress reports until a planned run finishes.
     fn follow(&mut self, first: Value, due: u64, report: Report<'_>) -> Result<Value, ObjectiveError> {
         let mut answer = first;
         let mut is_cancelled = false;
@@ -285,13 +285,13 @@ impl Drop for Live {
     }
 }
 
-/// Blocks until the process at the other end of a line has closed it, or is gone.
+/// Blocks until the process at the other end closes the socket or exits.
 pub fn wait_until_closed(line: &UnixStream) {
     #[cfg(target_os = "linux")]
     let flags = PollFlags::RDHUP;
     #[cfg(not(target_os = "linux"))]
     let flags = PollFlags::empty();
-    // An interrupted call is no end.
+    // Retry if a signal interrupts the call.
     while let Err(Errno::INTR) = poll(&mut [PollFd::new(line, flags)], None) {}
 }
 
@@ -322,11 +322,11 @@ fn split_name(split: Split) -> &'static str {
     if split == Split::Train { "train" } else { "held_out" }
 }
 
-/// A field of an answer, which a process in any language may have left out.
+/// Parses a field of a response. The process is user code, so the field may be missing or invalid.
 fn field<T: for<'de> Deserialize<'de>>(answer: &Value, key: &str) -> Result<T, ObjectiveError> {
     T::deserialize(&answer[key]).map_err(|error| {
-        // The error may quote a label, which nobody else learns.
-        tracing::warn!(key, %error, "an answer of the model's process cannot be read");
+        // The error may quote a label, so it goes only to the local log.
+        tracing::warn!(key, %error, "cannot parse a response from the model's process");
         ObjectiveError::Model(format!(
             "the model's process gave no usable `{key}`; this worker's log says why"
         ))
@@ -433,7 +433,7 @@ impl Objective for Process {
         let answer = self.ask(&question)?;
         self.deaths = 0;
         self.fetch_gradient(gradient)?;
-        // JSON has no infinity: `null` says that the loss is not finite.
+        // JSON has no infinity, so `null` represents a non-finite loss.
         Ok(answer["loss"].as_f64().unwrap_or(f64::NAN))
     }
 
@@ -448,7 +448,8 @@ impl Objective for Process {
     }
 
     fn begin_private(&mut self) -> Result<(), ObjectiveError> {
-        // Packages that do not know this request let the records of a batch influence each other.
+        // Older Python packages reject this request. They must be refused, because they let the records of a
+        // batch influence each other.
         self.ask(&json!({"ask": "begin_private"})).map(drop).map_err(|error| match error {
             ObjectiveError::Model(text) => ObjectiveError::Model(format!(
                 "model `{}` cannot take `dp_sgd` steps ({text}); upgrade the Python package `starling-fl` to the \
@@ -509,7 +510,7 @@ impl Objective for Process {
     }
 
     fn can_walk(&mut self) -> bool {
-        // Frozen parts are told by their places, which are the run's.
+        // The plan identifies frozen ranges by their offsets in the run's order, so the orders must match.
         self.abilities.run && self.model().is_ok_and(|model| model.batches && model.arrangement.is_plain())
     }
 

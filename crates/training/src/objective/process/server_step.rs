@@ -1,6 +1,7 @@
-//! The process that computes a rule's server step, beside a coordinator or a simulation: `python -m starling.rule serve`
-//! at the other end, vectors in shared memory. It keeps nothing between two questions, so one that ends is started again
-//! and asked the same.
+//! Runs a custom algorithm's server step in a subprocess of the coordinator or simulator.
+//!
+//! The subprocess is `python -m starling.rule serve`, and vectors are passed in shared memory. It is
+//! stateless, so after an exit it can be restarted and sent the same request.
 
 use super::{Command, child::Running, line::Line, memory::SharedMemory};
 use algorithms::{
@@ -14,43 +15,43 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time for a step; a process that takes longer counts as stuck.
+/// Timeout of one server step.
 const LIMIT: Duration = Duration::from_mins(10);
-/// Longest time in which it goes unnoticed that nobody waits any more.
+/// Interval at which to check whether the caller has stopped waiting.
 const NOTICE: Duration = Duration::from_millis(500);
 /// Prefixes of the vectors' names in the shared memory.
 const SERVER: &str = "server.";
 const MEAN: &str = "mean.";
 
-/// A process that is started when it is first asked. Runs that ask at the same time have one each.
+/// A server-step process that starts on first use. Concurrent runs each get their own process.
 #[derive(Debug)]
 pub struct ServerProcess {
     command: Command,
     limit: Duration,
-    /// The last one that has answered.
+    /// The process that responded most recently, kept for reuse.
     idle: Mutex<Option<Open>>,
 }
 
 #[derive(Debug)]
 struct Open {
-    /// Names of the vectors beside the model.
+    /// Names of the vectors other than the model.
     names: &'static [&'static str],
     scalars: usize,
     memory: SharedMemory,
-    /// Whether the process has the memory.
+    /// Whether the shared memory has been sent to the process.
     is_shared: bool,
     line: Line,
-    /// Dropped last: the line is closed by then.
+    /// Declared last, so that the connection is closed before the child is dropped.
     child: Running,
 }
 
 impl ServerProcess {
-    /// The process that this command starts.
+    /// Creates a server step that runs `command` on first use.
     pub fn new(command: Command) -> Self {
         Self { command, limit: LIMIT, idle: Mutex::default() }
     }
 
-    /// Changes which process is idle; gives the one that was. Nobody computes meanwhile.
+    /// Replaces the idle process and returns the previous one. The lock is never held during a step.
     fn exchange(&self, open: Option<Open>) -> Option<Open> {
         std::mem::replace(&mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner), open)
     }
@@ -63,7 +64,7 @@ impl ServerProcess {
     }
 }
 
-/// Called whenever an answer has not come yet; fails once it is not waited for any more.
+/// Callback for each read timeout. It returns an error once the response is no longer wanted.
 type Pause<'a> = &'a mut dyn FnMut() -> io::Result<()>;
 
 impl Open {
@@ -176,7 +177,7 @@ mod tests {
         Program::read(&program).unwrap()
     }
 
-    /// A step of three weights.
+    /// Runs a server step on a model with three weights.
     fn step(process: &ServerProcess, waits: &dyn Fn() -> bool) -> Result<(), ServerStepError> {
         let vector = |value| Arc::new(vec![value; 3]);
         let server = Vectors::from([(MODEL.to_owned(), vector(1.0))]);
@@ -194,7 +195,7 @@ mod tests {
         for (process, want) in [
             (process("exit 3", hour), "ended with exit code 3"),
             (process("exec sleep 1000", Duration::from_millis(50)), "has not answered for"),
-            // Half of a length.
+            // Sends only half of a length prefix.
             (process("printf ab >&0; exec sleep 1000", Duration::from_millis(50)), "has not answered for"),
             (ServerProcess::new(nowhere), "`/there/is/none` cannot be started"),
         ] {
