@@ -1,17 +1,23 @@
-# A coordinator and three workers on this machine, with TLS; certificates and join tokens are made on first start.
-# At the root of the repository:
-#   docker compose -f deploy/docker-compose.yml up -d                      # page: http://127.0.0.1:8080/
+# Runs a coordinator and three workers on this machine, with TLS. Certificates and join tokens are created on the first
+# start. Run all commands from the repository root.
+#
+# Start the federation, train a model and copy it to the host:
+#   docker compose -f deploy/docker-compose.yml up -d                      # dashboard: http://127.0.0.1:8080/
 #   docker compose -f deploy/docker-compose.yml exec coordinator starling run submit /etc/starling/run.toml --watch
 #   docker compose -f deploy/docker-compose.yml exec coordinator starling run export digits --to model.safetensors
 #   docker compose -f deploy/docker-compose.yml exec -T coordinator cat model.safetensors > model.safetensors
-# A run file of your own, more workers (32 at most), and the end of everything, models included:
+#
+# Submit your own run file:
 #   docker compose -f deploy/docker-compose.yml exec -T coordinator starling run submit /dev/stdin < my-run.toml
+# Add workers, up to 32:
 #   docker compose -f deploy/docker-compose.yml up -d --scale worker=5
+# Stop the federation and delete all its data, including the models:
 #   docker compose -f deploy/docker-compose.yml down -v
-# More with a second -f: compose/monitoring.yml (Prometheus, Grafana), compose/gpu.yml.
+#
+# Optional overrides for a second -f: compose/monitoring.yml (Prometheus and Grafana) and compose/gpu.yml.
 x-starling: &starling
   image: starling
-  # Built here: no registry is asked for the name.
+  # The image is built locally and never pulled from a registry.
   pull_policy: never
   read_only: true
   cap_drop: [ALL]
@@ -20,7 +26,7 @@ x-starling: &starling
   networks: [federation]
 
 services:
-  # The authority, once, and the operator's certificate, which ends after a year.
+  # Creates the certificate authority on the first start, and an operator certificate that is valid for a year.
   authority:
     <<: *starling
     build: { context: .., dockerfile: deploy/Dockerfile, args: { PROFILE: "${STARLING_PROFILE:-quick}" } }
@@ -39,7 +45,7 @@ services:
     depends_on: { authority: { condition: service_completed_successfully } }
     restart: unless-stopped
     stop_grace_period: 15s
-    # For commands that are run in this container.
+    # The identity for operator commands that are run in this container.
     environment: { STARLING_IDENTITY: /ca/operator.pem }
     ports: ["127.0.0.1:${STARLING_PORT:-7077}:7077", "127.0.0.1:${STARLING_PAGE_PORT:-8080}:8080"]
     volumes:
@@ -49,7 +55,7 @@ services:
       - coordinator:/var/lib/starling
     healthcheck: { test: ["CMD", "starling", "health", "127.0.0.1:7082"], interval: 5s, timeout: 5s, start_period: 30s }
 
-  # One join token for all workers there may be. It lives for 30 days; `up` makes a new one.
+  # Creates one join token for all workers, valid for 30 days. `up` replaces it once it is about to expire.
   token:
     <<: *starling
     entrypoint:
@@ -62,8 +68,8 @@ services:
     environment: { STARLING_IDENTITY: /ca/operator.pem, STARLING_COORDINATOR: "https://coordinator:7077" }
     volumes: ["ca:/ca:ro", "token:/var/lib/starling"]
 
-  # Any number of them. Each takes the first free place on the shared volume and keeps its lock for life, so that
-  # names, identities and states survive `down` and `up`.
+  # Each replica takes the first free slot on the shared volume and holds its lock while it runs. Names, identities and
+  # state therefore survive `down` and `up`.
   worker:
     <<: *starling
     entrypoint:
@@ -77,7 +83,7 @@ services:
             exec starling worker --config /etc/starling/worker.toml --name "worker-$$n" --state-dir "$$PWD/$$n"
           fi
         done
-        echo "all 32 places are taken: scale to fewer workers"; exit 1
+        echo "all 32 slots are taken: scale to fewer workers"; exit 1
     depends_on: { token: { condition: service_completed_successfully } }
     restart: unless-stopped
     stop_grace_period: 15s

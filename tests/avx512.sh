@@ -1,16 +1,17 @@
 #!/bin/bash
-# The tests of the kernels for AVX-512, on a processor without it: Linux in the emulator Bochs, as a Skylake-X. Says nothing
-# about speed.
+# Tests the AVX-512 kernels on a CPU without AVX-512, by booting Linux in the Bochs emulator as a Skylake-X. It checks
+# correctness only, not speed.
 #
-# Needs x86-64, python3, a Linux kernel (KERNEL, else the last in /boot; Debian: linux-image-cloud-amd64) and Debian's bochs
-# bochs-term bochsbios vgabios isolinux syslinux-common genisoimage busybox-static cpio. Ends with 2 if one is missing.
+# Needs x86-64, python3, a Linux kernel (KERNEL, or else the last one in /boot; Debian: linux-image-cloud-amd64) and the
+# Debian packages bochs bochs-term bochsbios vgabios isolinux syslinux-common genisoimage busybox-static cpio. Exits
+# with 2 if one is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 missing() {
   echo "tests/avx512.sh: $1 is missing; install the packages listed at the top of this script" >&2
   exit 2
 }
-# A crate and the filters of its unit tests. Other layers take too long.
+# Each entry is a crate and filters for its unit tests. The other layers are too slow to emulate.
 suites=(
   "keystream"
   "algorithms fold:: local:: vectors::"
@@ -41,7 +42,7 @@ for message in map(json.loads, sys.stdin):
     if message.get("executable") and message["target"]["name"] == sys.argv[1]:
         print(message["executable"])' "$1" < "$dir/built"
 }
-# Copies a program into the machine, with its libraries.
+# Copies a binary and its shared libraries into the emulated machine.
 carry() {
   cp "$1" "$dir/root/bin/$2"
   { ldd "$1" 2> /dev/null || true; } | awk '{ for (i = 1; i <= NF; i++) if ($i ~ /^\//) print $i }' |
@@ -69,7 +70,7 @@ cp "$kernel" "$dir/disc/linux"
 cp "${loader[@]}" "$dir/disc/isolinux"
 
 cd "$dir"
-# Registers are saved in the plain format, whatever else the emulator offers.
+# Makes the kernel save registers in the standard format, whatever other formats the emulator offers.
 cat > disc/isolinux/isolinux.cfg << END
 default /linux initrd=/initrd console=ttyS0,115200 quiet mitigations=off cryptomgr.notests=1 noxsaves clearcpuid=xsavec,pku
 END
@@ -87,7 +88,7 @@ log: log
 clock: sync=none
 sound: driver=dummy
 END
-# Debian's Bochs starts in its debugger, wants a terminal, and ends with 1 when the machine is switched off.
+# Debian's Bochs starts in its debugger, needs a terminal, and exits with 1 when the machine powers off.
 echo continue > debugger
 touch console
 TERM=xterm script --quiet --command "timeout --foreground -s KILL 1h bochs -q -f bochsrc -rc debugger" screen < /dev/null > /dev/null &

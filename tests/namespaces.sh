@@ -1,11 +1,13 @@
 #!/bin/sh
-# Ring 3 with a network between: eight peers over TLS, each in a network namespace of its own, under 20 % loss
-# and 100 ms delay, two killed, links cut for 30 s. Takes about five minutes. On 2 cores of an AMD EPYC (2026-11-27): 15.7
-# rounds a second at 5 ms one way, 0.22 with loss and delay, 0.11 with two killed as well; a peer without its cable for
-# 30 s is back 1.9 s after it.
+# Tests decentralised training over a faulty network. Eight peers communicate over TLS, each in its own network
+# namespace, with 20 % packet loss and 100 ms delay. Two peers are killed, and links are cut for 30 s. The test takes
+# about five minutes.
 #
-# Needs root (for namespaces), iproute2, python3 and /dev/net/tun; no netem: tests/namespaces/switch.py loses and
-# delays packets itself. Says what is missing and ends with 2 if it cannot run.
+# Measured on 2 cores of an AMD EPYC (2026-11-27): 15.7 rounds per second with 5 ms one-way delay, 0.22 with loss and
+# delay, and 0.11 with two peers killed as well. A peer that was disconnected for 30 s rejoins 1.9 s after reconnecting.
+#
+# Needs root (for namespaces), iproute2, python3 and /dev/net/tun. It does not need netem, because
+# tests/namespaces/switch.py drops and delays the packets. If a requirement is missing, it names it and exits with 2.
 set -eu
 cd "$(dirname "$0")/.."
 missing() {

@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""A week in an hour: a coordinator and three workers on loopback under every fault that a disk, a clock, a line, a
-backup and people can cause, at random from a seed. At the end every round that was seen committed must be there, every
-run must have ended or say why not, and memory and files must have stayed flat.
+"""A soak test: runs a coordinator and three workers on loopback while injecting random, seeded faults.
 
-    tests/soak.py target/release/starling --seconds 3600 [--seed 7] [--older PROGRAM]
+    tests/soak.py target/release/starling --seconds 3600 [--seed 7] [--older BINARY]
 
-Processes are killed, stopped, frozen and started by an older program; clocks jump; lines are cut or fall silent; the
-disk is full; yesterday's backup is put back. It prints one line and ends with 1 if something was lost. Logs stay in
---folder where it fails.
+Processes are killed, stopped, frozen and restarted with an older binary. Clocks jump, connections are cut or go silent,
+the disk fills up, and an old backup is restored. At the end, every round that was seen committed must still exist,
+every run must have finished or report why not, and memory use and file counts must have stayed flat. The script prints
+one line and exits with 1 if anything was lost. After a failure, the logs remain in --folder.
 
-A full disk needs root, for a small tmpfs; wrong clocks need Debian's package faketime. Without them the rest is run,
-and the line says what was left out. Only processes and ports that it has opened itself are touched."""
+The full disk needs root, for a small tmpfs, and clock faults need the Debian package faketime. Otherwise these faults
+are skipped and reported as such. The script touches only the processes and ports that it opened itself.
+"""
 
 import argparse
 import collections
@@ -31,7 +31,7 @@ import time
 
 WORKERS = 3
 DISK_MB = 192
-# Two runs are under way at any time; one of each kind in turn.
+# Two runs are active at any time, and the kinds of run take turns.
 RUNS = {
     "fedavg": 'algorithm = { kind = "fedavg" }',
     "scaffold": 'algorithm = { kind = "scaffold" }',
@@ -47,12 +47,12 @@ delta = 1e-2
 sampling = { kind = "poisson", rate = 0.9 }""",
 }
 ENDED = {"finished", "failed", "cancelled", "exhausted"}
-# Clocks of processes; none of these may lock anybody out for good.
+# Clock offsets for processes. None of them may lock out a process permanently.
 CLOCKS = ["+1h", "-1h", "+2d", "-20m", "+2y", "-56y"]
 
 
 class Line:
-    """A line on loopback between one worker and the coordinator, which can be cut or fall silent."""
+    """A loopback proxy between one worker and the coordinator, which can drop connections or stop forwarding."""
 
     def __init__(self, target):
         self.target, self.state, self.open = target, "well", set()
@@ -89,7 +89,7 @@ class Line:
         with self.lock:
             self.open -= {source, sink}
         for end in (source, sink):
-            # Wakes the other direction, too.
+            # Also unblocks the thread for the other direction.
             with contextlib.suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
             end.close()
@@ -105,15 +105,15 @@ class Line:
 
 
 class Soak:
-    """The federation, what was seen of its rounds, and the faults."""
+    """The federation under test, the rounds observed so far, and the faults."""
 
     def __init__(self, args, folder):
         self.program, self.older, self.folder = args.program, args.older, folder
         self.dice, self.counts, self.left_out = random.Random(args.seed), collections.Counter(), []
         self.processes, self.names = {}, ["coordinator", *(f"w{n}" for n in range(WORKERS))]
-        # Digest of the model after each round of each run, as somebody saw it.
+        # The model digest that was observed after each round of each run.
         self.seen, self.saved, self.runs, self.wrong = {}, None, 0, []
-        # Sizes of the coordinator over time: memory in MB, open files, stored files.
+        # The coordinator's resource use over time: memory in MB, open files and stored files.
         self.sizes = []
         libraries = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
         self.library = libraries[0] if libraries else None
@@ -177,7 +177,7 @@ class Soak:
             process.wait()
 
     def ask(self, *words):
-        """What the program prints, one object a line; `None` if the coordinator does not answer as asked."""
+        """Runs a command and returns its output as one JSON object per line, or `None` if the command fails."""
         command = [self.program, *words, "--json", "--coordinator", f"https://127.0.0.1:{self.port}"]
         command += ["--identity", self.folder / "ca/operator.pem"]
         try:
@@ -187,7 +187,7 @@ class Soak:
         return [json.loads(line) for line in asked.stdout.splitlines()] if asked.returncode == 0 else None
 
     def until(self, what, there, moving=lambda: None, patience=90):
-        """Waits for something as long as `moving` changes, and for so many seconds more."""
+        """Waits for a condition. Times out after `patience` seconds in which `moving` has not changed."""
         last, began = moving(), time.monotonic()
         while time.monotonic() - began < patience:
             if there():
@@ -213,7 +213,7 @@ class Soak:
             self.runs += 1
 
     def look(self):
-        """Notes which rounds are committed, and whether one that was is another one or gone."""
+        """Records the committed rounds, and detects any earlier round that has changed or disappeared."""
         runs = self.ask("run", "list")
         if runs is None:
             return None
@@ -233,7 +233,7 @@ class Soak:
     def measure(self):
         process = pathlib.Path("/proc", str(self.processes["coordinator"].pid))
         megabytes = open_files = 0
-        with contextlib.suppress(OSError, IndexError):  # It may have ended.
+        with contextlib.suppress(OSError, IndexError):  # The process may have exited.
             megabytes = int((process / "status").read_text().split("VmRSS:")[1].split()[0]) // 1024
             open_files = len(os.listdir(process / "fd"))
         stored_files = sum(len(names) for _, _, names in os.walk(self.disk / "data"))
@@ -288,7 +288,7 @@ class Soak:
         return True
 
     def fault_restore(self):
-        """Puts a backup back, or first makes one."""
+        """Restores the backup, or creates one if there is none yet."""
         copy = self.folder / "backup"
         if self.saved is None or self.dice.random() < 0.5:
             seen = {run: dict(rounds) for run, rounds in self.seen.items()}
@@ -300,7 +300,7 @@ class Soak:
         data = self.disk / "data"
         shutil.rmtree(data)
         shutil.copytree(copy, data)
-        # Rounds committed since the backup are lost by the operator's own act.
+        # Restoring a backup is expected to lose the rounds that were committed after it.
         self.seen = {run: dict(rounds) for run, rounds in self.saved.items()}
         self.start("coordinator")
         return True
@@ -308,7 +308,7 @@ class Soak:
     def fault_older(self):
         if not self.older:
             return False
-        # Only workers go back: what a newer coordinator has stored is not promised to open with an older one.
+        # Only workers are downgraded, because an older coordinator is not guaranteed to read a newer one's store.
         name = self.dice.choice(self.names[1:])
         self.end(name, signal.SIGTERM)
         self.start(name, self.older if self.dice.random() < 0.6 else None)
@@ -321,7 +321,7 @@ class Soak:
         if getattr(self, f"fault_{kind}")() is not False:
             self.counts[kind] += 1
 
-    # The whole
+    # Main loop
 
     def begin(self):
         for name in self.names:
@@ -351,7 +351,7 @@ class Soak:
         self.heal()
 
     def heal(self):
-        """All is well from here on: runs must come to their end, or say why they wait."""
+        """Ends all faults. Every run must then finish, or report why it is waiting."""
         for name in self.names:
             self.end(name, signal.SIGTERM)
             self.start(name)
@@ -370,7 +370,7 @@ class Soak:
         return bool(runs) and all(run["state"] in ENDED for run in runs)
 
     def flat(self):
-        """The coordinator's memory and files early and late; what grows by more than half of it is a leak."""
+        """Compares the coordinator's early and late memory and file counts. Growth of more than 50 % is a leak."""
         told = []
         quarter = max(1, len(self.sizes) // 4)
         for what, sizes in zip(["MB", "open files", "stored files"], zip(*self.sizes, strict=True), strict=True):

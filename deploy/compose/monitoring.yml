@@ -1,4 +1,5 @@
-# Beside docker-compose.yml: Prometheus with the alert rules, and Grafana with the dashboard. At the root of the repository:
+# An override for docker-compose.yml that adds Prometheus with alert rules, and Grafana with a dashboard.
+# Run this from the repository root:
 #   docker compose -f deploy/docker-compose.yml -f deploy/compose/monitoring.yml up -d
 # Prometheus: http://127.0.0.1:9090/alerts; Grafana: http://127.0.0.1:3000/d/starling
 services:

@@ -2,35 +2,36 @@ image: { repository: starling, tag: latest, pullPolicy: IfNotPresent }
 
 coordinator:
   enabled: true
-  # Secret with `authority.pem` of `starling ca init`.
+  # The Secret that contains `authority.pem` from `starling ca init`.
   authoritySecret: starling-authority
-  # Names beside those of the service by which workers outside of the cluster reach it.
+  # Additional host names, for workers that connect from outside the cluster. The Service's names are always included.
   hosts: []
   storage: 10Gi
   storageClass: ""
-  # Six times the largest model and 200 MB at least.
+  # At least six times the size of the largest model, plus 200 MB.
   memory: 2Gi
   cpu: "1"
-  # ClusterIP, or LoadBalancer for workers elsewhere.
+  # The Service type: ClusterIP, or LoadBalancer for workers outside the cluster.
   service: ClusterIP
-  # More of its configuration: data sets, shapes.
+  # Appended to coordinator.toml. Define data sets and shapes here.
   config: |
     [data.digits]
     kind = "digits"
 
 workers:
   replicas: 3
-  # Secret with `token`, a join token for all workers (RELEASE-worker-0, …).
+  # The Secret whose key `token` holds a join token for all workers. They are named RELEASE-worker-0 and so on.
   tokenSecret: starling-token
-  # Of another federation or cluster; empty: that of this release.
+  # URL of an external coordinator. If it is empty, the workers use the coordinator of this release.
   coordinator: ""
   storage: 1Gi
   storageClass: ""
   memory: 1Gi
   cpu: "1"
-  # GPUs of each worker.
+  # The number of GPUs per worker.
   gpus: 0
-  # More of worker.toml: the site's policy (docs/guides/site-policy.md) and its data sets. Keep [policy] when you replace it.
+  # Appended to worker.toml. Define the site policy (docs/guides/site-policy.md) and data sets here. If you override
+  # this value, keep a [policy] section.
   config: |
     [policy]
     runs = "all"
@@ -39,10 +40,10 @@ workers:
     [data.digits]
     kind = "digits"
 
-# Needs the Prometheus operator.
+# Creates PodMonitors and alert rules. Needs the Prometheus Operator.
 monitoring:
   enabled: false
   interval: 15s
-  # Secret with `ca.pem` of `starling ca init` and `observer.pem` of `starling ca observer`.
+  # The Secret that contains `ca.pem` from `starling ca init` and `observer.pem` from `starling ca observer`.
   observerSecret: starling-observer
 networkPolicy: { enabled: true }

@@ -1,4 +1,4 @@
-# For compose/monitoring.yml.
+# Prometheus configuration for compose/monitoring.yml.
 global: { scrape_interval: 5s, evaluation_interval: 5s }
 rule_files: [alerts.yml]
 scrape_configs:

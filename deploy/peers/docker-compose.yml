@@ -1,12 +1,14 @@
-# A decentralised run of four peers, who find each other by the service's name. At the root of the repository:
-#   docker compose -f deploy/docker-compose.yml build                      # the image, once
-#   docker compose -f deploy/peers/docker-compose.yml up -d                # page: http://127.0.0.1:8080/
+# A decentralised run with four peers, which discover each other by the service name. Run these commands from the
+# repository root:
+#   docker compose -f deploy/docker-compose.yml build                      # builds the image; needed once
+#   docker compose -f deploy/peers/docker-compose.yml up -d                # dashboard: http://127.0.0.1:8080/
 #   docker compose -f deploy/peers/docker-compose.yml exec observer starling peer consensus --to model.safetensors
 #   docker compose -f deploy/peers/docker-compose.yml exec -T observer cat model.safetensors > model.safetensors
-# More peers (32 at most) join the run: up -d --scale peer=8. Another run: change run.toml, `down -v`, `up -d`.
+# To add peers (up to 32), use `up -d --scale peer=8`. To start another run, edit run.toml, then use `down -v` and
+# `up -d`.
 x-starling: &starling
   image: starling
-  # Built here: no registry is asked for the name.
+  # The image is built locally and never pulled from a registry.
   pull_policy: never
   read_only: true
   cap_drop: [ALL]
@@ -15,7 +17,7 @@ x-starling: &starling
   networks: [peers]
 
 services:
-  # The authority, once, and a certificate for each peer there may be, which ends after a year.
+  # Creates the certificate authority on the first start, and certificates for 32 peers that are valid for a year.
   authority:
     <<: *starling
     entrypoint:
@@ -46,7 +48,7 @@ services:
               --listen "$$(hostname -i):7079"
           fi
         done
-        echo "all 32 places are taken: scale to fewer peers"; exit 1
+        echo "all 32 slots are taken: scale to fewer peers"; exit 1
     depends_on: { authority: { condition: service_completed_successfully } }
     restart: on-failure
     stop_grace_period: 15s
@@ -57,13 +59,13 @@ services:
       - ca:/ca:ro
       - peers:/var/lib/starling
 
-  # The page, and /metrics for Prometheus.
+  # Serves the dashboard, and /metrics for Prometheus.
   observer:
     <<: *starling
     command: ["peer", "observe", "--identity", "/ca/observer.pem", "--page", "0.0.0.0:8080", "--insecure"]
     depends_on: { authority: { condition: service_completed_successfully } }
     restart: on-failure
-    # The second for commands that are run in this container.
+    # STARLING_IDENTITY is for operator commands that are run in this container.
     environment: { STARLING_PEER: "peer:7079", STARLING_IDENTITY: /ca/operator.pem }
     ports: ["127.0.0.1:${STARLING_PAGE_PORT:-8080}:8080"]
     volumes: ["ca:/ca:ro", "models:/var/lib/starling"]

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""A second opinion on an exported privacy ledger, by a route that shares nothing with the program.
+"""Recomputes ε from an exported privacy ledger, independently of Starling's accountant.
 
     python3 deploy/privacy/recompute.py LEDGER.jsonl --delta 1e-5
 
-For ledgers of Gaussian noise on everyone and of noise that is correlated over the rounds (DP-FTRL). The
-sensitivity of a factorisation is found by trying every pattern of rounds that one unit may take part in, on the
-whole matrix C and not by a formula; trees by the binary nodes that a round touches. Then the closed form of
-Gaussian differential privacy (Balle and Wang 2018; Dong, Roth and Su 2022). The standard library alone.
+Supports Gaussian noise without sampling, and noise that is correlated across rounds (DP-FTRL). The sensitivity of a
+matrix factorisation is found by brute force: every allowed participation pattern is tried on the full matrix C. For
+trees, the script counts the nodes that each round affects. It then applies the closed form of Gaussian differential
+privacy (Balle and Wang 2018; Dong, Roth and Su 2022). It needs only the standard library.
 """
 
 import argparse
@@ -31,7 +31,7 @@ def coefficients(factor, rounds):
 
 
 def patterns(rounds, most, separation, first=0):
-    """All sets of at most `most` rounds, `separation` apart."""
+    """Yields every set of at most `most` rounds that are at least `separation` apart."""
     yield ()
     if most == 0:
         return
@@ -47,7 +47,7 @@ def toeplitz(strategy):
     matrix = [[c[i - j] if i >= j else 0.0 for j in range(rounds)] for i in range(rounds)]
     gram = [[sum(matrix[i][a] * matrix[i][b] for i in range(max(a, b), rounds)) for b in range(rounds)]
             for a in range(rounds)]
-    # No entry is negative, so that contributions in one direction are the worst.
+    # No entry is negative, so the worst case is that all contributions point in the same direction.
     best, seen = (0.0, ()), 0
     for pattern in patterns(rounds, most, separation):
         seen += 1
@@ -60,7 +60,7 @@ def toeplitz(strategy):
 
 
 def tree(strategy):
-    # One unit is in one leaf, and in each node above it.
+    # A privacy unit contributes to one leaf and to all its ancestors.
     longest = strategy["longest"]
     nodes = max(sum(1 for level in range(64) if ((leaf >> level) + 1) << level <= longest) for leaf in range(longest))
     return math.sqrt(nodes)

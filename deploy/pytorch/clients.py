@@ -1,10 +1,9 @@
-"""A round of virtual clients in PyTorch on one GPU, one after the other: what `starling simulate --device
-cuda` is compared with.
+"""The PyTorch baseline for `starling simulate --device cuda`: trains simulated clients in sequence on one GPU.
 
     python3 clients.py --clients 100 --steps 10 --batch 50 [--precision bf16] [--graph]
 
-Each client starts at the global weights, does its steps on its own share of 50,000 images of noise that lie
-on the GPU, and its change is added to the mean there. Prints one JSON line with the seconds of each round.
+Each client starts from the global weights and trains on its shard of 50,000 random images. The data and the mean of the
+updates stay on the GPU. Prints one JSON line with the duration of each round in seconds.
 """
 
 import argparse

@@ -1,6 +1,6 @@
-"""The engine's models as PyTorch modules: a model that `starling run export` wrote loads into them.
+"""Starling's built-in models as PyTorch modules, which can load the output of `starling run export`.
 
-Same names, shapes and arithmetic as in the engine. Used by `step.py` beside this file and by
+Tensor names, shapes and arithmetic match the engine. The modules are used by `step.py` in this directory and by
 `crates/engine/tests/fixtures/record_pytorch.py`.
 
     net = make({"kind": "lenet"}, {"kind": "images", "channels": 1, "height": 28, "width": 28, "classes": 10})
@@ -74,7 +74,7 @@ def norm(channels):
 
 
 class BasicBlock(nn.Module):
-    """torchvision's, with group norm under batch norm's names."""
+    """torchvision's residual block, with group norm layers that keep the names of the batch norm layers."""
 
     def __init__(self, inputs, outputs, stride):
         super().__init__()
@@ -180,7 +180,7 @@ class CharGpt(nn.Module):
 
 
 def make(spec, info):
-    """The module of a run file's `model` for data of the kind `info`."""
+    """Builds the module for a run file's `model` table (`spec`) and the shape of the data (`info`)."""
     size = [info.get(key) for key in ("channels", "height", "width", "classes")]
     match spec["kind"]:
         case "linear" | "mlp" as kind:

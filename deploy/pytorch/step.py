@@ -1,10 +1,11 @@
-"""Training steps in PyTorch, for `starling bench train --against-torch`.
+"""Times training steps in PyTorch for `starling bench train --against-torch`.
 
-Started with one JSON argument: {"spec", "info", "batch", "threads", "device", "precision", "graph"}. For
-each line with a number on its input it does so many steps (forward, backward, plain SGD) on one fixed
-batch and answers with one JSON line. Memory is what the process grew by over its size before the first
-step. On a GPU a block of steps is timed as a whole; `graph` captures the step as a CUDA graph. A line with
-another such argument changes to that case.
+The script takes one JSON argument: {"spec", "info", "batch", "threads", "device", "precision", "graph"}. For each input
+line with a number, it takes that many steps (forward, backward, plain SGD) on one fixed batch and prints one JSON line.
+An input line with another such JSON object switches to that configuration.
+
+Memory is measured as the growth of the process since before the first step. On a GPU, a block of steps is timed as a
+whole, and `graph` captures the step as a CUDA graph.
 """
 
 import json
@@ -21,7 +22,7 @@ from models import make  # noqa: E402
 
 
 def memory(field):
-    """Bytes of a line of /proc/self/status, 0 where there is none."""
+    """Returns a field of /proc/self/status in bytes, or 0 if it is unavailable."""
     try:
         for line in Path("/proc/self/status").read_text().splitlines():
             if line.startswith(field):
@@ -37,7 +38,7 @@ def processor():
 
 
 def captured(step):
-    """The step as a CUDA graph."""
+    """Captures the step as a CUDA graph."""
     side = torch.cuda.Stream()
     side.wait_stream(torch.cuda.current_stream())
     with torch.cuda.stream(side):
@@ -56,7 +57,7 @@ def captured(step):
 
 
 def prepare(case):
-    """A function that does so many steps of the case and gives their wall times and the last loss."""
+    """Returns a function that takes a given number of steps, and returns their wall times and the last loss."""
     spec, info, batch, device = case["spec"], case["info"], case["batch"], case["device"]
     gpu = device.startswith("cuda")
     tf32 = case.get("precision", "f32") == "tf32"
@@ -109,7 +110,7 @@ def main():
     run = prepare(json.loads(sys.argv[1]))
     before = memory("VmRSS:")
     try:
-        # The largest size so far starts again at the present one.
+        # Resets the peak memory counter to the current size.
         Path("/proc/self/clear_refs").write_text("5")
     except OSError:
         pass

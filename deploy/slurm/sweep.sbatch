@@ -1,6 +1,7 @@
 #!/bin/bash
-# A sweep in an HPC centre: sbatch sweep.sbatch RUN.toml --out FOLDER, with a folder that all nodes see.
-# Each element of the array takes free points until there is none; one that a failed node left goes on elsewhere.
+# Runs a sweep on a Slurm cluster: sbatch sweep.sbatch RUN.toml --out DIR
+# DIR must be on a shared file system. Each array task claims trials until none are left. If a node fails, another task
+# resumes its trial.
 #SBATCH --job-name=starling-sweep
 #SBATCH --array=1-8
 #SBATCH --cpus-per-task=4
@@ -8,7 +9,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --output=starling-sweep-%a.log
-# SIGTERM comes 60 s before the time is over: the sweep stops after its round, and the job is put back into the queue.
+# Slurm sends SIGTERM 60 s before the time limit. The sweep then stops after its current round, and the job is requeued.
 #SBATCH --signal=B:TERM@60
 set -eu
 starling simulate "$@" --threads "${SLURM_CPUS_PER_TASK:-1}" &

@@ -10,7 +10,7 @@ tests:
       - { series: 'starling_run_state{instance="c", run="r-1", state="failed"}', values: "_x5 1x200" }
       - { series: 'starling_run_state{instance="c", run="r-2", state="running"}', values: "1x200" }
       - { series: 'starling_committed{instance="c", run="r-2"}', values: "0+1x20 20x180" }
-      # The clock of a test begins at 0. Round 1 is opened in minute 10 and due in minute 20; a later one is in time.
+      # The test clock starts at 0. Round 1 opens at minute 10 and is due at minute 20. A later round is on time.
       - { series: 'starling_round_opened_timestamp_seconds{instance="c", run="r-2"}', values: "600x50 3600x20" }
       - { series: 'starling_round_deadline_timestamp_seconds{instance="c", run="r-2"}', values: "1200x50 7200x20" }
       - { series: 'starling_round_opened_timestamp_seconds{instance="c", run="r-3"}', values: "60x100" }
@@ -27,56 +27,56 @@ tests:
       - { eval_time: 8m, alertname: StarlingDown, exp_alerts: [] }
       - eval_time: 15m
         alertname: StarlingDown
-        exp_alerts: [{ exp_labels: { severity: critical, job: starling, instance: c }, exp_annotations: { summary: "The coordinator c does not answer; workers wait." } }]
+        exp_alerts: [{ exp_labels: { severity: critical, job: starling, instance: c }, exp_annotations: { summary: "The coordinator c is not responding. Workers are waiting for it." } }]
       - eval_time: 8m
         alertname: StarlingNotServing
-        exp_alerts: [{ exp_labels: { severity: critical, instance: c }, exp_annotations: { summary: "The coordinator runs but cannot work: full disk, or ended certificate. /health.json says which." } }]
+        exp_alerts: [{ exp_labels: { severity: critical, instance: c }, exp_annotations: { summary: "The coordinator is running but not serving, because its disk is full or a certificate has expired. See /health.json." } }]
       - { eval_time: 100m, alertname: StarlingDiskFillsUp, exp_alerts: [] }
       - eval_time: 115m
         alertname: StarlingDiskFillsUp
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c }, exp_annotations: { summary: "953.7MiB are free for runs and models: full soon, at the latest in a day." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c }, exp_annotations: { summary: "953.7MiB of disk space is left for runs and models. The disk is nearly full, or will be within a day." } }]
       - eval_time: 320m
         alertname: StarlingDiskFillsUp
-        exp_alerts: [{ exp_labels: { severity: warning, instance: d }, exp_annotations: { summary: "31.66GiB are free for runs and models: full soon, at the latest in a day." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: d }, exp_annotations: { summary: "31.66GiB of disk space is left for runs and models. The disk is nearly full, or will be within a day." } }]
       - eval_time: 10m
         alertname: StarlingRunFailed
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c, run: r-1, state: failed }, exp_annotations: { summary: "Run r-1 failed: `starling run list` says why." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, run: r-1, state: failed }, exp_annotations: { summary: "Run r-1 failed. See `starling run list` for the cause." } }]
       - { eval_time: 90m, alertname: StarlingRunFailed, exp_alerts: [] }
       - { eval_time: 20m, alertname: StarlingRunStuck, exp_alerts: [] }
       - eval_time: 25m
         alertname: StarlingRunStuck
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c, run: r-2 }, exp_annotations: { summary: "Run r-2: the open round is 5m 0s late. Updates are missing, or the disk does not take it." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, run: r-2 }, exp_annotations: { summary: "Run r-2: the open round is 5m 0s overdue. Updates are missing, or the round cannot be written to disk." } }]
       - { eval_time: 60m, alertname: StarlingRunStuck, exp_alerts: [] }
       - eval_time: 70m
         alertname: StarlingRunStuck
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c, run: r-3 }, exp_annotations: { summary: "Run r-3: the open round is 9m 0s late. Updates are missing, or the disk does not take it." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, run: r-3 }, exp_annotations: { summary: "Run r-3: the open round is 9m 0s overdue. Updates are missing, or the round cannot be written to disk." } }]
       - { eval_time: 10m, alertname: StarlingStoreFails, exp_alerts: [] }
       - eval_time: 12m
         alertname: StarlingStoreFails
-        exp_alerts: [{ exp_labels: { severity: critical, instance: c }, exp_annotations: { summary: "The coordinator c cannot write to its disk: /health.json says why." } }]
+        exp_alerts: [{ exp_labels: { severity: critical, instance: c }, exp_annotations: { summary: "The coordinator c cannot write to its disk. See /health.json for the cause." } }]
       - { eval_time: 20m, alertname: StarlingStoreFails, exp_alerts: [] }
       - eval_time: 5m
         alertname: StarlingRestarts
-        exp_alerts: [{ exp_labels: { severity: warning, job: starling, instance: c }, exp_annotations: { summary: "The coordinator c was started 3 times in half an hour. Is its memory enough?" } }]
+        exp_alerts: [{ exp_labels: { severity: warning, job: starling, instance: c }, exp_annotations: { summary: "The coordinator c was started 3 times in half an hour. Check whether it is running out of memory." } }]
       - { eval_time: 40m, alertname: StarlingRestarts, exp_alerts: [] }
       - { eval_time: 9m, alertname: StarlingCertificateEnds, exp_alerts: [] }
       - eval_time: 25m
         alertname: StarlingCertificateEnds
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c, role: worker, name: w-1 }, exp_annotations: { summary: "The certificate of worker w-1 ends in 4d 23h 35m 0s and was not renewed. After that a worker needs a new token." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, role: worker, name: w-1 }, exp_annotations: { summary: "The certificate of worker w-1 expires in 4d 23h 35m 0s and was not renewed. A worker with an expired certificate needs a new join token." } }]
       - { eval_time: 40m, alertname: StarlingCertificateEnds, exp_alerts: [] }
       - eval_time: 25m
         alertname: StarlingAuthorityEnds
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c, role: authority }, exp_annotations: { summary: "The certificate authority ends in 59d 23h 18m 20s: make a new one with `starling ca init`, and let everybody enrol anew." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, role: authority }, exp_annotations: { summary: "The certificate authority expires in 59d 23h 18m 20s. Create a new one with `starling ca init`, and enrol all participants again." } }]
       - { eval_time: 40m, alertname: StarlingAuthorityEnds, exp_alerts: [] }
       - eval_time: 45m
         alertname: StarlingWorkersMissing
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c, state: connected }, exp_annotations: { summary: "7 workers are connected, a fifth fewer than at the best of the last day." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, state: connected }, exp_annotations: { summary: "7 workers are connected, less than 80 % of the peak in the last day." } }]
       - eval_time: 12m
         alertname: StarlingWorkersQuarantined
-        exp_alerts: [{ exp_labels: { severity: warning, instance: c, state: quarantined }, exp_annotations: { summary: "1 workers sent updates that were refused again and again." } }]
+        exp_alerts: [{ exp_labels: { severity: warning, instance: c, state: quarantined }, exp_annotations: { summary: "1 worker(s) quarantined after repeated rejected updates." } }]
       - eval_time: 20m
         alertname: StarlingUpdatesRejected
-        exp_alerts: [{ exp_labels: { severity: info, instance: c, run: r-2, reason: norm }, exp_annotations: { summary: "Run r-2: updates refused, norm." } }]
+        exp_alerts: [{ exp_labels: { severity: info, instance: c, run: r-2, reason: norm }, exp_annotations: { summary: "Run r-2: updates are being rejected. Reason: norm." } }]
       - eval_time: 20m
         alertname: StarlingPrivacyNearlySpent
-        exp_alerts: [{ exp_labels: { severity: info, instance: c, run: r-2 }, exp_annotations: { summary: "The data set of run r-2 has a tenth of its budget left, or less." } }]
+        exp_alerts: [{ exp_labels: { severity: info, instance: c, run: r-2 }, exp_annotations: { summary: "The data set of run r-2 has less than 10 % of its privacy budget left." } }]

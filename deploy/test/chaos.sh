@@ -1,20 +1,21 @@
 #!/bin/bash
-# chaos.sh: the compose federation, as its file's head says, then disturbed: whatever happens to the containers, the model is
-# that of the undisturbed run. Needs a Docker engine on this machine with the image `starling`, compose, and root.
-# The disturbances are called by their names.
+# Starts the Compose federation and injects faults into its containers. Each run must produce the same model as a run
+# without faults. Needs root, Compose, and a local Docker engine with the image `starling`.
+#
+# The fault functions are called indirectly, by name.
 # shellcheck disable=SC2317
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 2
-# Ports that are free, and a project of its own, so that a federation that is here already is left alone.
+# Free ports and a separate project name keep the test away from any federation that is already running.
 export COMPOSE_PROJECT_NAME=starling-chaos STARLING_PORT=0 STARLING_PAGE_PORT=0
-# Seconds after which a step counts as hanging; the machine may be busy with other tests.
+# Timeout in seconds. It is generous because the machine may be busy with other tests.
 patience=400
 failed=0 want=
 if docker compose version > /dev/null 2>&1; then compose=(docker compose); else compose=(docker-compose); fi
 dir=$(mktemp -d) disk=
 compose() { "${compose[@]}" -f docker-compose.yml -f "$dir/volume.yml" "$@"; }
 trap 'compose down -v --timeout 15 > /dev/null 2>&1; [ -z "$disk" ] || losetup -d "$disk"; rm -rf "$dir"' EXIT
-# The coordinator's volume is a small disk of its own, which can be filled.
+# The coordinator's volume is a small loop device, so that the test can fill it.
 truncate -s 400M "$dir/disk"
 mkfs.ext4 -q -m 0 -E root_owner=10001:10001 "$dir/disk"
 disk=$(losetup --find --show "$dir/disk")
@@ -41,15 +42,15 @@ deadline_s = 120
 [evaluation]
 every = 0'
 
-# Without compose, whose start costs more than the question.
+# Calls docker directly, because Compose is slow to start.
 container() {
   docker ps --quiet --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" --filter "label=com.docker.compose.service=$1" | head -n 1
 }
 ask() { docker exec -i "$(container coordinator)" timeout "$patience" starling "$@"; }
 net() { docker inspect -f '{{range $name, $_ := .NetworkSettings.Networks}}{{$name}}{{end}}' "$1"; }
-# Not `docker kill`: after that Docker does not start the container again.
+# Avoids `docker kill`, after which Docker would not restart the container.
 crash() { kill -9 "$(docker inspect -f '{{if .State.Pid}}{{.State.Pid}}{{end}}' "$1")"; }
-# A field of a run.
+# field RUN NAME: prints one field of a run.
 field() { ask run list --json 2> /dev/null | python3 -c 'import json, sys; print(*(r[sys.argv[2]] for r in map(json.loads, sys.stdin) if r["id"] == sys.argv[1]))' "$@"; }
 told() { printf '%-24s %3s s  %s  %s\n' "$@"; }
 
@@ -72,7 +73,7 @@ compose up -d --no-build > /dev/null 2>&1 || { echo "compose up failed"; compose
 for what in nothing coordinator_dies everybody_dies worker_restarts worker_is_cut_off coordinator_is_cut_off volume_is_full down_and_up; do
   if [ "$what" = volume_is_full ] && [ -z "$disk" ]; then echo "$what: skipped, there is no loop device"; continue; fi
   id=$(ask run submit /dev/stdin <<< "$run" | sed 's/submitted \([^:]*\):.*/\1/'); began=$SECONDS
-  # On the way: after some rounds, and before the last.
+  # Injects the fault mid-run: after a few rounds, and before the last.
   until [ "$(field "$id" committed)" -gt 2 ] 2> /dev/null || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.2; done
   at=$(field "$id" committed); "$what"
   until line=$(ask run list 2> /dev/null | grep "^$id " | grep -E 'finished|failed') || [ $((SECONDS - began)) -gt "$patience" ]; do
@@ -84,7 +85,7 @@ for what in nothing coordinator_dies everybody_dies worker_restarts worker_is_cu
   told "$what" $((SECONDS - began)) "${digest:0:12}" "$verdict"
 done
 
-# Two more workers enrol and are healthy.
+# Two more workers must enrol and become healthy.
 began=$SECONDS; compose up -d --no-build --scale worker=5 > /dev/null 2>&1
 until [ "$(compose ps -q worker | xargs docker inspect -f '{{.State.Health.Status}}' | grep -cx healthy)" = 5 ] || [ $((SECONDS - began)) -gt "$patience" ]; do sleep 0.5; done
 connected=$(ask worker list | grep -c ' connected ')

@@ -1,8 +1,10 @@
 #!/bin/bash
-# check.sh: everything of deploy/ that can be checked without a container engine. Needs Python 3.10 with venv and pip, whose
-# tools go to target/deploy, and Debian's shellcheck, prometheus and systemd: what is missing is named and skipped. Ends
-# with 1 if a check failed.
-# Some checks are functions that `check` calls by their names.
+# Runs all checks of deploy/ that need no container engine, and exits with 1 if one fails.
+#
+# Needs Python 3.10 with venv and pip; the Python tools are installed in target/deploy. Checks that need the Debian
+# packages shellcheck, prometheus or systemd are reported as skipped if the package is missing.
+#
+# Some checks are functions that `check` calls indirectly, by name.
 # shellcheck disable=SC2317
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 2
@@ -14,12 +16,12 @@ dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 failed=0 skipped=()
 
-# check NAME COMMAND...: what the command says is shown if it fails.
+# check NAME COMMAND...: runs the command, and shows its output if it fails.
 check() {
   local name=$1; shift
   if "$@" > "$dir/said" 2>&1; then echo "ok      $name"; else echo "FAILED  $name"; sed 's/^/        /' "$dir/said"; failed=$((failed + 1)); fi
 }
-# needs PROGRAM PACKAGE WHAT: whether the program is there; else WHAT is skipped.
+# needs PROGRAM PACKAGE WHAT: succeeds if PROGRAM is installed, and otherwise records WHAT as skipped.
 needs() { command -v "$1" > /dev/null || { skipped+=("$3 (Debian: $2)"); false; }; }
 
 check "Dockerfile" hadolint Dockerfile
@@ -29,14 +31,14 @@ done
 
 manifests() { python test/render.py helm "$dir/$1.yaml" "$2"; }
 check "helm: lint, render" manifests plain '{}'
-# What a cluster would refuse: fields that its oldest and its newest version do not know.
+# Validates the manifests against the oldest and the newest supported version of Kubernetes.
 for version in 1.28 1.37; do
   check "helm: manifests for Kubernetes $version" kubernetes-validate --strict --quiet -k "$version" "$dir/plain.yaml"
 done
 check "helm: pod security \"restricted\"" python test/restricted.py "$dir/plain.yaml"
 all='{"monitoring": {"enabled": true}, "workers": {"gpus": 1, "storageClass": "x"}, "coordinator": {"hosts": ["fl.example.org"], "service": "LoadBalancer", "storageClass": "x"}}'
 check "helm: every option" manifests all "$all"
-# The schemas of the Prometheus operator are not there: those two manifests are not looked at.
+# The schemas of the Prometheus Operator are not available, so its manifests are not validated.
 check "helm: manifests with every option" kubernetes-validate --strict --quiet --no-warn "$dir/all.yaml"
 
 check "dashboard and rules: metrics" python test/dashboard.py monitoring/grafana-dashboard.json helm/alerts.yml ../docs/guides/operations.md
@@ -49,12 +51,12 @@ if needs shellcheck shellcheck "scripts"; then
   check "scripts" shellcheck test/*.sh slurm/*.sbatch
 fi
 
-# Its exit code is 0 whatever it finds. The program need not be installed.
+# `systemd-analyze verify` always exits with 0, so any output counts as a failure. The binary need not be installed.
 units() {
   sed 's|/usr/bin/starling|/bin/true|' "systemd/$1" > "$dir/$1"
   systemd-analyze verify "$dir/$1" > "$dir/units" 2>&1
   if [ -s "$dir/units" ]; then cat "$dir/units"; return 1; fi
-  # Exposure in tenths, 1.5 now.
+  # The threshold is the exposure score in tenths. The units score 1.5.
   systemd-analyze security --offline=true --threshold=20 "$dir/$1" | tail -n 1
 }
 if needs systemd-analyze systemd "units"; then

@@ -1,11 +1,13 @@
 #!/bin/bash
-# containers.sh PROGRAM: image.sh with that program, then chaos.sh and peers.sh, under the Docker engine that answers or,
-# as root, one that is started for it; then kubernetes.sh, with the tools of check.sh.
-# Without an engine it skips, and fails if STARLING_DOCKER_NEEDED=1. 5 minutes.
+# Usage: containers.sh BINARY
+#
+# Runs the container tests in about 5 minutes: image.sh with the given binary, then chaos.sh, peers.sh and kubernetes.sh
+# (which needs the tools that check.sh installs). If no Docker engine is running, root starts one. Without an engine the
+# tests are skipped, or fail if STARLING_DOCKER_NEEDED=1.
 set -uo pipefail
 program=$(realpath "${1:?program}")
 cd "$(dirname "$0")" || exit 2
-# Debian's client builds images by itself; newer ones elsewhere on the path may lack the plugin for it.
+# Prefers Debian's Docker client, which can build images. Newer clients on PATH may lack the build plugin.
 export PATH=/usr/bin:$PATH
 dir=$(mktemp -d)
 log=$dir/log

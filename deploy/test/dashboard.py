@@ -1,6 +1,9 @@
-"""dashboard.py DASHBOARD.json RULES.yml TOLD: does the program tell every metric that the dashboard and the alert rules ask
-for, and are the dashboard's expressions PromQL? TOLD: any text with the names, such as docs/guides/operations.md or what /metrics
-gave. Needs PyYAML, and promtool (Debian: prometheus) for the second question."""
+"""Usage: dashboard.py DASHBOARD.json RULES.yml METRICS
+
+Checks that every metric in the dashboard and the alert rules exists, and that the dashboard's expressions are valid
+PromQL. METRICS is any text that lists the metric names, such as docs/guides/operations.md or the output of /metrics.
+Needs PyYAML, and promtool (Debian: prometheus) for the PromQL check.
+"""
 
 import json, re, shutil, subprocess, sys, tempfile, yaml
 
@@ -18,6 +21,6 @@ if shutil.which("promtool"):
         file.flush()
         done = subprocess.run(["promtool", "check", "rules", file.name], capture_output=True, text=True)
     trouble = done.stderr.strip() if done.returncode else ""
-print(len(asked), "expressions,", len(names), "metrics; not told:", *missing or ["none"])
+print(len(asked), "expressions,", len(names), "metrics; missing:", *missing or ["none"])
 print(trouble, end="\n" if trouble else "")
 sys.exit(bool(trouble or missing))

@@ -1,9 +1,11 @@
 #!/bin/bash
-# first-start.sh: the way from a clone to a watched cluster, by the commands of docs/guides/operations.md and with the whole
-# Dockerfile; prints the seconds of each. Needs a Docker engine without the image `starling` or a cache of its build, Compose 2, root, and free
-# ports 7077, 8080 and 9090. No registry is asked: crates are fetched first, images that are missing are made of Debian's
-# packages (debootstrap) and this machine's Rust, and Grafana, which is none of these, is started only if its image is there.
-# The images that it makes are removed at the end.
+# Follows the commands in docs/guides/operations.md from a fresh clone to a monitored cluster, including the full Docker
+# build, and prints the elapsed time after each command.
+#
+# Needs root, Compose 2, the free ports 7077, 8080 and 9090, and a Docker engine that has neither the image `starling`
+# nor its build cache. It uses no image registry: crates are vendored first, and missing base images are built from
+# Debian packages (debootstrap) and the local Rust toolchain. Grafana is started only if its image is already present.
+# The images that the script builds are removed at the end.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/../.." && pwd)
 dir=$(mktemp -d)

@@ -1,7 +1,9 @@
 #!/bin/bash
-# image.sh PROGRAM: builds the image `starling` from a program that is there already and the last stage of the Dockerfile,
-# without a registry. Needs a Docker engine; and debootstrap, as root, where the image debian:bookworm-slim is missing:
-# exit code 3 if that cannot be made.
+# Usage: image.sh BINARY
+#
+# Builds the image `starling` from an existing binary and the last stage of the Dockerfile, without a registry. Needs a
+# Docker engine. If debian:bookworm-slim is missing, it also needs root and debootstrap to build that image, and exits
+# with 3 if that fails.
 set -euo pipefail
 program=$(realpath "${1:?program}") deploy=$(cd "$(dirname "$0")/.." && pwd)
 dir=$(mktemp -d)

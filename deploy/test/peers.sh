@@ -1,6 +1,6 @@
 #!/bin/bash
-# peers.sh: the decentralised compose file, as its head says, with less to train; a peer dies on the way, and all finish.
-# Needs what chaos.sh needs.
+# Runs the decentralised Compose file with a shorter training run, kills one peer midway, and checks that all peers
+# finish. It has the same requirements as chaos.sh.
 set -uo pipefail
 cd "$(dirname "$0")/../peers" || exit 2
 export COMPOSE_PROJECT_NAME=starling-peers-test STARLING_PAGE_PORT=0
@@ -10,11 +10,11 @@ trap '"${compose[@]}" down -v --timeout 15 > /dev/null 2>&1; rm -rf "$dir"' EXIT
 cp docker-compose.yml peer.toml run.toml "$dir" && cd "$dir" || exit 2
 sed -i 's/^rounds = .*/rounds = 40/' run.toml
 sed -i 's/^train = .*/train = 16000/' peer.toml
-# Without compose, whose start costs more than the question.
+# Calls docker directly, because Compose is slow to start.
 ask() { docker exec "$observer" starling peer "$@"; }
-# Peers of which a condition on `p` is true, of what the observer sees.
+# Counts the peers `p`, as the observer reports them, that satisfy a Python condition.
 peers() { ask observe --once --json 2> /dev/null | python3 -c 'import json, sys; print(sum(eval(sys.argv[1]) for p in json.loads(sys.stdin.readline() or "{}").get("peers", [])))' "$1"; }
-# Waits until a condition on `p` is true of all four peers, or the test has taken ten minutes.
+# Waits until all four peers satisfy a condition, or until the test has run for ten minutes.
 all() { until [ "$(peers "$1")" = 4 ] || [ "$SECONDS" -gt 600 ]; do sleep 0.5; done; }
 
 docker image inspect starling > /dev/null || exit 2

@@ -1,6 +1,6 @@
 #!/bin/bash
-# systemd-inside.sh: what systemd.sh does in its container.
-# The disturbances are called by their names.
+# The part of systemd.sh that runs inside the container.
+# The fault functions are called indirectly, by name.
 # shellcheck disable=SC2317
 set -euo pipefail
 install -m 755 /srv/starling /usr/bin/starling
@@ -49,7 +49,7 @@ systemctl start starling-worker
 pid() { systemctl show --property MainPID --value "starling-$1"; }
 restarts() { systemctl show --property NRestarts --value "starling-$1"; }
 nothing() { :; }
-# disturb SIGNAL UNIT: its process gets the signal, and systemd has to start another one.
+# disturb SIGNAL UNIT: sends the signal to the unit's process, and checks that systemd restarts it.
 disturb() {
   local before; before=$(restarts "$2")
   kill "-$1" "$(pid "$2")"

@@ -1,7 +1,9 @@
 #!/bin/bash
-# systemd.sh STARLING: the units under a systemd of their own, in a container with this machine's /usr: a federation and
-# three peers train; processes are killed and stopped, systemd starts them again, and the model is that of the undisturbed
-# run. Needs root, podman, runc and systemd (Debian). No network, nothing is left behind. 1 minute.
+# Usage: systemd.sh BINARY
+#
+# Tests the systemd units in a container that shares this machine's /usr. A federation and three peers train while
+# processes are killed and stopped. systemd must restart them, and the model must match that of a run without faults.
+# Takes a minute, uses no network and cleans up afterwards. Needs root and the Debian packages podman, runc and systemd.
 set -euo pipefail
 starling=$(realpath "${1:?program}") units=$(cd "$(dirname "$0")/../systemd" && pwd)
 dir=$(mktemp -d) name=starling-systemd-$$
@@ -13,7 +15,7 @@ cp -a /etc/{passwd,group,shadow,nsswitch.conf,ld.so.cache,ld.so.conf,ld.so.conf.
 : > "$root/etc/machine-id"
 cp "$units"/*.service "$root/etc/systemd/system"
 cp "$starling" "$root/srv/starling"
-# A watchdog of two minutes would make this test as long.
+# Shortens the two-minute watchdog, which would otherwise dominate the test's duration.
 for unit in coordinator worker; do
   install -D /dev/stdin "$root/etc/systemd/system/starling-$unit.service.d/test.conf" <<< $'[Service]\nWatchdogSec=4'
 done

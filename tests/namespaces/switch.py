@@ -1,18 +1,20 @@
 #!/usr/bin/env python3
-"""An Ethernet switch in user space: each port is a TAP device in a network namespace of its own, and every
-frame between two ports may be lost, delayed or cut off. It does what the kernel's netem does, on machines
-whose kernel has none.
+"""A user-space Ethernet switch that can drop, delay or block frames, for kernels without netem.
 
-    switch.py NAMESPACE...        as root; port i gets the address 10.77.0.(i+1)/24 and is called star0
+Each port is a TAP device in its own network namespace.
 
-Orders come on standard input, one a line; each is answered with one line, "ok" or what is wrong:
+    switch.py NAMESPACE...        needs root; port i is named star0 and gets the address 10.77.0.(i+1)/24
 
-    loss P            the part of all frames that is lost (0 to 1)
-    delay MS          every frame is under way so long
-    cut A B           nothing passes from port A to port B (one direction)
-    mend A B          it passes again
-    count             frames passed, lost and cut so far, and the longest queue
-The last port is the asker's: no fault touches its frames. It ends when its input does."""
+The switch reads one command per line from standard input, and replies with one line, such as "ok" or an error:
+
+    loss P            drop this fraction of all frames (0 to 1)
+    delay MS          delay every frame by this many milliseconds
+    cut A B           block frames from port A to port B (one direction only)
+    mend A B          unblock them
+    count             print the numbers of forwarded, dropped and blocked frames, and the longest queue
+
+The last port belongs to the test driver, and faults do not affect its frames. The switch exits at the end of its input.
+"""
 
 import collections
 import fcntl
@@ -28,7 +30,7 @@ TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
 
 
 def port(index, namespace):
-    """The file of a new TAP device, which then lives in the namespace."""
+    """Creates a TAP device, moves it into the namespace and returns its file descriptor."""
     name = f"star-tap{index}"
     tap = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI))
@@ -43,7 +45,7 @@ def port(index, namespace):
 
 
 class Switch:
-    """All ports, what is under way, and what is wrong with the network."""
+    """The ports, the frames in flight and the active faults."""
 
     def __init__(self, namespaces):
         self.ports = [port(index, namespace) for index, namespace in enumerate(namespaces)]
@@ -53,7 +55,7 @@ class Switch:
         self.counts = {"passed": 0, "lost": 0, "cut": 0, "longest": 0}
 
     def obey(self, words):
-        """Does what an order says."""
+        """Executes one command."""
         match words:
             case ["loss", part]:
                 self.loss = float(part)
@@ -70,7 +72,7 @@ class Switch:
         return "ok"
 
     def take(self, source):
-        """Takes all frames that a port has."""
+        """Reads all pending frames from a port."""
         asker = len(self.ports) - 1
         for _ in range(64):
             try:
@@ -97,7 +99,7 @@ class Switch:
         try:
             os.write(self.ports[target], frame)
         except OSError:
-            pass  # A device that is down: the link is cut for real.
+            pass  # The device is down, so the link really is cut.
 
     def run(self):
         poll = select.poll()
@@ -107,7 +109,7 @@ class Switch:
         pending = b""
         while True:
             now = time.monotonic()
-            # With one delay for all, the queue is in order but for changes of the delay.
+            # All frames have the same delay, so the queue is sorted except just after the delay changes.
             while self.queue and self.queue[0][0] <= now:
                 _, target, frame = self.queue.popleft()
                 self.deliver(target, frame)

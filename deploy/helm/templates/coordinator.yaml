@@ -8,7 +8,7 @@ metadata:
 data:
   coordinator.toml: |
     listen = "0.0.0.0:7077"
-    # In clear, for the kubelet's probes.
+    # Served without TLS, for the kubelet's probes.
     health = "0.0.0.0:7082"
     data_dir = "/var/lib/starling/coordinator"
     [tls]
@@ -16,7 +16,7 @@ data:
     hosts = {{ concat (list $name (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (printf "%s.%s.svc.cluster.local" $name .Release.Namespace) "localhost" "127.0.0.1") .Values.coordinator.hosts | toJson }}
     [page]
     listen = "0.0.0.0:8080"
-    # Readers show the certificate of an observer or an operator.
+    # Clients need an observer or operator certificate.
     tls = true
     {{- .Values.coordinator.config | nindent 4 }}
 ---
@@ -27,7 +27,7 @@ metadata:
   labels: {{- include "starling.labels" . | nindent 4 }}
 spec:
   type: {{ .Values.coordinator.service }}
-  # Workers stay connected while the disk is full; the coordinator itself refuses what it cannot do.
+  # Keeps workers connected while the disk is full. The coordinator itself rejects requests that it cannot handle.
   publishNotReadyAddresses: true
   selector: {{- include "starling.labels" . | nindent 4 }}
     app.kubernetes.io/component: coordinator
@@ -53,7 +53,7 @@ spec:
         checksum/config: {{ .Values.coordinator | toJson | sha256sum | trunc 16 }}
     spec:
       {{- include "starling.pod" . | nindent 6 }}
-      # It drains for at most 12 s.
+      # A graceful shutdown takes at most 12 s.
       terminationGracePeriodSeconds: 20
       containers:
         - name: coordinator
@@ -63,7 +63,7 @@ spec:
             - { name: grpc, containerPort: 7077 }
             - { name: health, containerPort: 7082 }
             - { name: page, containerPort: 8080 }
-          # A full disk or an ended certificate is no reason to restart: that is readiness.
+          # A restart cannot fix a full disk or an expired certificate, so these fail only the readiness probe.
           startupProbe: { tcpSocket: { port: grpc }, periodSeconds: 2, failureThreshold: 150 }
           livenessProbe: { tcpSocket: { port: grpc }, periodSeconds: 10, failureThreshold: 6 }
           readinessProbe: { grpc: { port: 7082 }, periodSeconds: 5 }
@@ -83,7 +83,7 @@ spec:
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
-        # One pod at a time, whatever happens.
+        # Guarantees that only one pod uses the volume at a time.
         accessModes: [ReadWriteOncePod]
         {{- with .Values.coordinator.storageClass }}
         storageClassName: {{ . }}

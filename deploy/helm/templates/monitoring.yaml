@@ -8,7 +8,7 @@ spec:
   selector:
     matchLabels: {{- include "starling.labels" . | nindent 6 }}
       app.kubernetes.io/component: coordinator
-  # The rules ask for job="starling".
+  # The alert rules select job="starling".
   jobLabel: app.kubernetes.io/name
   podMetricsEndpoints:
     - port: page
@@ -18,11 +18,11 @@ spec:
       tlsConfig:
         serverName: localhost
         ca: { secret: { name: {{ .Values.monitoring.observerSecret }}, key: ca.pem } }
-        # One file holds the certificate and its key.
+        # The same file holds the certificate and its key.
         cert: { secret: { name: {{ .Values.monitoring.observerSecret }}, key: observer.pem } }
         keySecret: { name: {{ .Values.monitoring.observerSecret }}, key: observer.pem }
 ---
-# Workers, on the port that tells their health.
+# Workers serve their metrics on the health port.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
