@@ -1,9 +1,8 @@
-"""Simulated clients that train an MLP, built in and in PyTorch, beside pfl-research (``pip install pfl``).
+"""Compares simulation speed for an MLP: built in, in PyTorch, and in pfl-research (`pip install pfl`).
 
-Run it with the program on the path: ``python python/benchmarks/clients.py [--clients N] [--batch N]``. One process and
-one thread for each, a tenth of the clients in a round, one epoch of their part of 60,000 examples. Each measurement has
-a process of its own, and they take turns. Printed are the medians of seconds a round and of the memory that the
-processes take at most.
+With the binary on `PATH`, run `python python/benchmarks/clients.py [--clients N] [--batch N]`. Each round samples a
+tenth of the clients, and each trains for one epoch on its shard of 60,000 examples. The systems take turns, and each
+measurement runs in its own process with one thread. Prints the median seconds per round and the median peak memory.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ def data() -> tuple[Tensor, Tensor]:
 
 
 def built_in() -> list[float]:
-    """Seconds a round and megabytes, as the program measures them."""
+    """Returns the seconds per round and the megabytes of memory that the binary reports."""
     options = f"--clients {CLIENTS} --batch {BATCH} --rounds {ROUNDS} --epochs 1 --threads 1 --memory {CLIENTS} --json"
     found = json.loads(subprocess.check_output(["starling", "bench", "simulate", *options.split()]))
     return [1 / found["rounds_per_second"], found["memory"][0]["peak_bytes"] / 1e6]
@@ -133,9 +132,9 @@ def theirs() -> list[float]:
 
 
 class Peaks(threading.Thread):
-    """Peak of the memory of this process and of those that it starts, each asked for until it ends.
+    """Polls the peak memory of this process and its children while they run.
 
-    What the system tells of an ended child begins with the memory of its parent, from whom it was forked.
+    The peak that the system reports for a finished child includes the memory of the parent that forked it.
     """
 
     def __init__(self) -> None:
@@ -155,7 +154,7 @@ class Peaks(threading.Thread):
 
 
 def measure(who: str) -> None:
-    """Prints seconds a round and the peak of memory of this process and the program that it starts."""
+    """Prints the seconds per round and the peak memory of this process and the binary that it starts."""
     if who == "built-in":
         print(json.dumps(built_in()))
         return

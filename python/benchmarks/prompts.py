@@ -1,8 +1,8 @@
-"""What a prompt for a model that only answers reaches for a number of queries: ``python prompts.py MNIST_FOLDER``.
+"""Measures the accuracy of black-box prompt tuning for a query budget: `python prompts.py MNIST_FOLDER`.
 
-Run it with the program on the path. The provider is a network with 100 hidden units, trained on the first half of
-MNIST. Ten clients have 600 other images each, from a scanner that adds a pattern. The prompt is 7 x 7 numbers.
-Printed is `starling compare` over the last five rounds, on the first 2,000 test images.
+The binary must be on `PATH`. The provider is a network with 100 hidden units, trained on the first half of MNIST. Each
+of ten clients has 600 other images, from a scanner that adds a pattern. The prompt has 7 x 7 values. Prints
+`starling compare` for the last five rounds, on the first 2,000 test images.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from safetensors.numpy import save_file
 
 Weights = dict[str, NDArray[np.float64]]
 
-# What the program makes of MNIST's pixels; steps and reach below are those for pixels from 0 to 1.
+# The binary's normalisation of MNIST. The step sizes and `reach` below are given for pixels from 0 to 1.
 MEAN, DEVIATION = 0.1307, 0.3081
 HALF, TESTED, SHARE = 30_000, 2_000, 600
 
@@ -92,7 +92,7 @@ SETTINGS = [
 
 
 def content(folder: Path, name: str) -> bytes:
-    """A file of MNIST's, packed or not."""
+    """Reads an MNIST file, which may be compressed."""
     plain = folder / name
     return plain.read_bytes() if plain.exists() else gzip.decompress((folder / f"{name}.gz").read_bytes())
 
@@ -119,7 +119,7 @@ def trained(x: NDArray[np.float64], y: NDArray[np.uint8], draw: np.random.Genera
 
 
 def prepare(mnist: Path, folder: Path) -> None:
-    """Writes data, divisions, the provider and the sweep."""
+    """Writes the data, the partitions, the provider and the sweep."""
     images, labels = content(mnist, "train-images-idx3-ubyte"), content(mnist, "train-labels-idx1-ubyte")
     data = folder / "mnist"
     data.mkdir()

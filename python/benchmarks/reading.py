@@ -1,11 +1,11 @@
-"""Reading a table and a folder of images, beside pandas, polars and torchvision (``pip install`` them).
+"""Compares loading a table and an image folder with pandas, polars and torchvision (`pip install` them).
 
-Run it with the program on the path: ``python python/benchmarks/reading.py``. It makes a table of 1 GB (numbers with few
-digits, gaps, words) and a folder of 100,000 small images, and the same with a tenth of each. Every reader is a process
-of its own, and they take turns. Printed are medians of seconds, of the memory that the process and those that it starts
-take at most, and the seconds for a tenth.
+With the binary on `PATH`, run `python python/benchmarks/reading.py`. It generates a 1 GB table (short numbers, missing
+values and words), a folder of 100,000 small images, and a version of each at a tenth of the size. The readers take
+turns, each in its own process. Prints the median time, the median peak memory including child processes, and the time
+for the smaller version.
 
-starling does more than the others: it judges columns and scales them, and has examples to train on at the end.
+Starling does more work than the others: it infers column types, scales the columns and produces training examples.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ torch.cat([batch for batch, _ in loader])
 
 
 def rows() -> Iterator[str]:
-    """Patients: numbers of several lengths, some missing, and words."""
+    """Yields patient rows with numbers of varying length, missing values and words."""
     draw = random.Random(1)
     towns = ["Bern", "Lyon", "Turin", "Malmo", "Cadiz"]
     for _ in range(ROWS):
@@ -60,7 +60,7 @@ def rows() -> Iterator[str]:
 
 
 def table(path: Path, megabytes: float) -> None:
-    """The same rows over and over, up to that size."""
+    """Writes a table of the given size by repeating the same rows."""
     block = "".join(rows()).encode()
     names = [f"x{column}" for column in range(18)] + ["sex", "smoker", "town", "diagnosis"]
     with path.open("wb") as file:
@@ -70,7 +70,7 @@ def table(path: Path, megabytes: float) -> None:
 
 
 def png(draw: random.Random) -> bytes:
-    """Noise in colour."""
+    """Returns a PNG image of colour noise."""
 
     def chunk(kind: bytes, content: bytes) -> bytes:
         checksum = zlib.crc32(kind + content)
@@ -82,7 +82,7 @@ def png(draw: random.Random) -> bytes:
 
 
 def images(path: Path, count: int) -> None:
-    """So many, in a folder for each class."""
+    """Writes `count` images, with one folder per class."""
     draw = random.Random(1)
     for label in range(CLASSES):
         (path / f"class-{label}").mkdir(parents=True)
@@ -91,7 +91,7 @@ def images(path: Path, count: int) -> None:
 
 
 def family(process: int) -> Iterator[int]:
-    """A process and all that it has started."""
+    """Yields the IDs of a process and all its descendants."""
     yield process
     with suppress(OSError):
         for task in Path(f"/proc/{process}/task").iterdir():
@@ -100,7 +100,7 @@ def family(process: int) -> Iterator[int]:
 
 
 def measure(command: list[str]) -> tuple[float, float]:
-    """Seconds, and megabytes at most."""
+    """Runs a command and returns its time in seconds and its peak memory in megabytes."""
     began = time.perf_counter()
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     peaks: dict[int, int] = {}

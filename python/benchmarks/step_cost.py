@@ -1,9 +1,9 @@
-"""What a training step costs through the program, beside the same step in plain PyTorch.
+"""Compares the time of a training step through the binary with the same step in plain PyTorch.
 
-Run it with the program on the path: ``python python/benchmarks/step_cost.py``. Both take turns on one thread: rounds
-through the program, and the same steps without it before and after each. A round lasts from its first question to that
-of the next one, so that all that the program does is in it: copies, sums, and a new model on the disk. Printed is the
-median over the rounds of its time over the mean of both neighbours, and the range.
+With the binary on `PATH`, run `python python/benchmarks/step_cost.py`. Both run on one thread, and the plain steps are
+timed before and after each federated round. A round lasts from its first request to the first request of the next
+round, so it includes copying, aggregation and writing the new model to disk. Prints the median and the range of each
+round's time divided by the mean of the two plain timings around it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def cnn() -> nn.Module:
 
 
 def wide() -> nn.Module:
-    """25 million parameters, of which each takes part in one product for an example: the worst case."""
+    """25 million parameters, each used in only one multiplication per example. This is the worst case."""
     return nn.Sequential(
         *(nn.Flatten(), nn.Linear(784, 4600), nn.ReLU()),
         *(nn.Linear(4600, 4600), nn.ReLU(), nn.Linear(4600, 10)),
@@ -60,14 +60,14 @@ def loss(model: nn.Module, batch: Any) -> Tensor:
 
 
 class Timed(Torch):
-    """A model that notes how long each round takes, and does its steps without the program in between."""
+    """A model that times each round, and repeats its steps in plain PyTorch between rounds."""
 
     def __init__(self, make: Callable[[], nn.Module]) -> None:
         torch.manual_seed(1)
         self.twin = make()
         self.pictures = torch.randn(BATCH * STEPS, 1, 28, 28), torch.randint(10, (BATCH * STEPS,))
         super().__init__(make(), loss, train=TensorDataset(*self.pictures))
-        # Seconds of each round, and of the same steps before it; those after the last round are one more.
+        # Seconds for each round and for the plain steps before it. The plain steps also run after the last round.
         self.rounds: list[float] = []
         self.plain: list[float] = []
         self.began: float | None = None
@@ -80,12 +80,12 @@ class Timed(Torch):
         super().batches(client, batches, seed)
 
     def ratios(self) -> list[float]:
-        """Each round over the same steps around it, but for the first, which warms up."""
+        """Returns each round's time relative to the plain steps around it, except for the first (warm-up) round."""
         around = [(before + after) / 2 for before, after in itertools.pairwise(self.plain)]
         return [through / plain for through, plain in zip(self.rounds, around, strict=True)][1:]
 
     def _plain(self, batches: list[list[int]]) -> float:
-        """Seconds of the same steps without the program."""
+        """Returns the seconds that the same steps take in plain PyTorch."""
         x, y = self.pictures
         optimizer = torch.optim.SGD(self.twin.parameters(), lr=0.01)
         began = time.perf_counter()

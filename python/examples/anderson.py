@@ -1,4 +1,7 @@
-"""A server step that no formula says: `kind = "own", rule = "anderson.py:Anderson"` under `[algorithm]`; with NumPy."""
+"""A custom server step that runs in NumPy.
+
+To use it, set `kind = "own"` and `rule = "anderson.py:Anderson"` under `[algorithm]` in the run file.
+"""
 
 import numpy as np
 
@@ -6,7 +9,7 @@ from starling.rule import Rule, live
 
 
 class Anderson(Rule):
-    """Anderson acceleration (1965) of the rounds: a solver combines the last moves to the one that would end them."""
+    """Anderson acceleration (1965): extrapolates from the last rounds' updates by solving a least-squares problem."""
 
     ridge = 0.1
 

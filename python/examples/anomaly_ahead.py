@@ -1,9 +1,9 @@
-"""Warn before a machine fails, having seen none fail.
+"""Early warning of machine failures, trained only on normal data.
 
 Paper: the first half of RED-F (arXiv 2511.20044).
-Data: pumps with four sensors, generated. Each of four plants has a cycle of its own; a rub begins faintly, before it
-does harm.
-Who needs it: factories. Nobody has seen enough failures, and nobody shows theirs.
+Data: synthetic pumps with four sensors. Each of four plants has a different cycle. A rubbing fault appears as a faint
+vibration before it causes damage.
+Use case: factories, which each see too few failures and do not share their sensor data.
 """
 
 from functools import cache
@@ -21,7 +21,7 @@ PLANTS, SENSORS, PAST, NOISE, RUB = 4, 4, 48, 0.5, 0.5
 
 @cache
 def pumps(plant, windows, seed, are_failing):
-    """What the sensors told over `PAST` steps, and whether the pump is about to fail."""
+    """Generates sensor windows of `PAST` steps, each labelled with whether the pump is about to fail."""
     draw = torch.Generator().manual_seed(1000 * plant + seed)
     time = torch.arange(PAST)[:, None] + 1000 * torch.rand(windows, 1, 1, generator=draw)
     shape, phase = torch.rand(2, 2, SENSORS, generator=torch.Generator().manual_seed(plant))
@@ -35,8 +35,8 @@ def pumps(plant, windows, seed, are_failing):
     return TensorDataset(x, is_late)
 
 
-class Remake(nn.Module):
-    """Remakes a window out of a few numbers. What is not normal does not pass, and is the warning."""
+class Autoencoder(nn.Module):
+    """A linear autoencoder. Abnormal windows do not fit the bottleneck, so the reconstruction error is the score."""
 
     def __init__(self, width):
         super().__init__()
@@ -47,7 +47,7 @@ class Remake(nn.Module):
         return (self.layers(x) - x.flatten(1)).square().mean(1)
 
 
-MODELS = {"of 12 numbers": lambda: Remake(12), "of 24 numbers": lambda: Remake(24)}
+MODELS = {"of 12 numbers": lambda: Autoencoder(12), "of 24 numbers": lambda: Autoencoder(24)}
 
 
 def loss(model, batch):
@@ -55,7 +55,7 @@ def loss(model, batch):
 
 
 def measure(model, batch):
-    """A plant's area under the ROC curve; the federation's is the mean over plants."""
+    """Returns one plant's area under the ROC curve. The federation reports the mean over plants."""
     x, is_late = batch
     return {"auc": (roc_auc_score(is_late, model(x)), 1)}
 
@@ -67,7 +67,7 @@ if __name__ == "__main__":
         train=lambda plant: pumps(plant, 800, 1, are_failing=False),
         test=lambda plant: pumps(plant, 256, 2, are_failing=True),
         measure=measure,
-        test_batch=256,  # A plant at once.
+        test_batch=256,  # Each plant's test set is one batch, so that its AUC is exact.
     )
     test = [pumps(plant, 256, 2, are_failing=True).tensors for plant in range(PLANTS)]
     largest = sum(roc_auc_score(is_late, x.abs().amax((1, 2))) for x, is_late in test) / PLANTS

@@ -1,11 +1,12 @@
-"""A model that only answers learns what a scanner does to its images, though nobody has its weights.
+"""Black-box prompt tuning: adapts a classifier to a new scanner without access to its weights.
 
 Paper: Fed-BBPT (arXiv 2310.03123).
-Data: handwritten digits of scikit-learn (`pip install scikit-learn`; BSD, data of UCI), with a pattern on all images.
-Who needs it: hospitals whose classifier is somebody else's, behind an address. The sites learn a number for each pixel,
-which is added to an image before it is sent there. The provider sees all images, and no labels.
+Data: the handwritten digits of scikit-learn (`pip install scikit-learn`; BSD, data from UCI), with a fixed pattern
+added to every image.
+Use case: hospitals that use a third-party classifier through an HTTP API. The sites learn one offset per pixel, which
+is added to each image before it is sent. The provider sees all images, but no labels.
 
-`Provider` is all that a model of one's own needs to be asked.
+`Provider` shows the complete HTTP interface that such a classifier must implement.
 """
 
 import json
@@ -27,9 +28,9 @@ SITES = 4
 
 
 class Provider(BaseHTTPRequestHandler):
-    """Scores of images, for whoever asks."""
+    """An HTTP handler that returns class scores for a batch of images."""
 
-    protocol_version = "HTTP/1.1"  # Connections stay open.
+    protocol_version = "HTTP/1.1"  # Keeps connections open.
     disable_nagle_algorithm = True
     network = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 
@@ -44,16 +45,16 @@ class Provider(BaseHTTPRequestHandler):
         self.wfile.write(answer)
 
     def log_message(self, *_):
-        """Says nothing of each question."""
+        """Disables the log line for each request."""
 
 
 def inputs(images):
-    """Bytes as `starling` normalises them where a data set does not say otherwise."""
+    """Normalises pixel bytes as `starling` does by default."""
     return torch.tensor((images / 255 - 0.1307) / 0.3081, dtype=torch.float32).flatten(1)
 
 
 def write(folder, split, images, labels):
-    """Writes a data set as MNIST has it."""
+    """Writes a data set in MNIST's IDX format."""
     for name, values in (("images-idx3", images), ("labels-idx1", labels)):
         head = struct.pack(f">{1 + values.ndim}I", 0x800 + values.ndim, *values.shape)
         Path(folder, f"{split}-{name}-ubyte").write_bytes(head + values.astype("uint8").tobytes())
@@ -64,7 +65,7 @@ if __name__ == "__main__":
     torch.manual_seed(0)
     digits = load_digits()
     order = np.random.default_rng(0).permutation(len(digits.target))
-    images, labels = 7 * digits.images[order], digits.target[order]  # Up to 112, so that there is room for a pattern.
+    images, labels = 7 * digits.images[order], digits.target[order]  # At most 112, to leave room for the pattern.
 
     x, y = inputs(images[:900]), torch.tensor(labels[:900])
     optimizer = torch.optim.Adam(Provider.network.parameters(), 0.01)

@@ -1,6 +1,6 @@
-"""A convolutional network on a data set of one's own.
+"""A convolutional network on a custom data set.
 
-`python cnn.py --local` trains here alone: the first thing to try. `python cnn.py` joins a federation.
+Start with `python cnn.py --local`, which trains on this machine only. `python cnn.py` joins a federation.
 """
 
 import sys
@@ -14,7 +14,7 @@ from starling.torch import Torch
 
 
 class Digits(torch.utils.data.Dataset):
-    """Noisy pictures in which a bright line stands for the class; your files in the real thing."""
+    """Noisy images in which the position of a bright line gives the class. Replace this with your own data."""
 
     def __init__(self, first, length):
         self.first, self.length = first, length

@@ -1,8 +1,8 @@
-"""Forecasts at a site that never trained, by examples from its own past.
+"""In-context forecasting at a site that took no part in training, using examples from its own history.
 
 Paper: ICTSP (arXiv 2405.14982), its central mechanism.
-Data: cold stores whose compressors run in cycles, generated; each operator's machines have other periods and shapes.
-Who needs it: a site that joins late or has too little data to train. It takes the model, and gives nothing.
+Data: synthetic loads of cold stores whose compressors run in cycles. Periods and shapes differ between operators.
+Use case: a site that joins late or has too little data to train. It receives the model and uploads nothing.
 """
 
 from functools import cache, partial
@@ -21,7 +21,7 @@ HISTORY, PAST, AHEAD, STRIDE, WIDTH, SITES = 144, 16, 8, 4, 64, 4
 
 @cache
 def store(site, examples, seed):
-    """Loads over `HISTORY` steps and the `AHEAD` after them. The last site has periods that no other has."""
+    """Generates `HISTORY` steps of load and the next `AHEAD` steps. The last site's periods occur at no other site."""
     draw = torch.Generator().manual_seed(100 * site + seed)
     low, high = [(9, 12), (12, 15), (21, 25), (25, 30), (16, 20)][site]
     period = low + (high - low) * torch.rand(examples, 1, generator=draw)
@@ -34,8 +34,8 @@ def store(site, examples, seed):
     return TensorDataset(power[:, :HISTORY], power[:, HISTORY:])
 
 
-class Context(nn.Module):
-    """Its tokens are pairs of a past and of what followed it; the future of the last one is to be found."""
+class InContextForecaster(nn.Module):
+    """A transformer whose tokens are (past, future) pairs. It predicts the future part of the last token."""
 
     def __init__(self, has_examples=True):
         super().__init__()
@@ -55,7 +55,7 @@ class Context(nn.Module):
 
 
 class Linear(nn.Module):
-    """Baseline: a linear map of all that is known."""
+    """Baseline: a linear map of the whole history."""
 
     def __init__(self):
         super().__init__()
@@ -65,7 +65,11 @@ class Linear(nn.Module):
         return x[:, -1:] + self.map(x - x[:, -1:])
 
 
-MODELS = {"linear": Linear, "without examples": lambda: Context(has_examples=False), "whole": Context}
+MODELS = {
+    "linear": Linear,
+    "without examples": lambda: InContextForecaster(has_examples=False),
+    "whole": InContextForecaster,
+}
 
 
 def loss(model, batch):
@@ -87,7 +91,7 @@ if __name__ == "__main__":
     past, after = store(SITES, 200, 1)[:]
     errors, forecasts = {"last value": F.mse_loss(past[:, -1:].expand_as(after), after).item()}, {}
     for name, _, weights in side_by_side(model, MODELS, __file__, SITES):
-        here = MODELS.get(name, Context)()  # The fifth site: it has the model's file, and its own past.
+        here = MODELS.get(name, InContextForecaster)()  # The fifth site has only the weights file and its own history.
         load(here, weights)
         with torch.no_grad():
             found = here(past)

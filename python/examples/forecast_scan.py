@@ -1,22 +1,22 @@
-"""Forecasts by a state that decides what to remember, over long histories on small devices.
+"""Forecasting with a selective state space model, for long histories on small devices.
 
 Paper: Bi-Mamba+ (arXiv 2404.15772), its central mechanism in plain PyTorch.
-Data: sales along four supply chains, generated.
-Who needs it: shops, warehouses and suppliers that show nobody their sales.
+Data: synthetic sales along four supply chains.
+Use case: shops, warehouses and suppliers that keep their sales private.
 """
 
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from series import AHEAD, PAST, Linear, forecaster, sales, stays
+from series import AHEAD, PAST, Linear, forecaster, last_value_error, sales
 from side_by_side import compare
 
 WIDTH, STATE, PATCH, CHAINS = 32, 8, 24, 4
 
 
 class Scan(nn.Module):
-    """A selective state space over `[.., tokens, WIDTH]`. Its gate lets the new pass, or (the "+") what came in."""
+    """A Mamba block over `[.., tokens, WIDTH]`. With `is_plus`, a forget gate also passes the input through."""
 
     def __init__(self, is_plus=True):
         super().__init__()
@@ -31,7 +31,7 @@ class Scan(nn.Module):
         x, gate = self.enter(tokens).chunk(2, -1)
         x = F.silu(self.near(x.mT)[..., : x.shape[1]].mT)
         write, read = self.choose(x).chunk(2, -1)
-        pace = F.softplus(self.pace(x))[..., None]  # How far time goes on at this token.
+        pace = F.softplus(self.pace(x))[..., None]  # The discretisation step size for each token.
         stay, new = (-pace * self.fade.exp()).exp(), pace * x[..., None] * write[..., None, :]
         state, seen = torch.zeros_like(new[:, 0]), []
         for token in range(x.shape[1]):
@@ -41,8 +41,8 @@ class Scan(nn.Module):
         return self.leave(y + x * (1 - gate.sigmoid()) if self.is_plus else y)
 
 
-class BothWays(nn.Module):
-    """Patches of each series are tokens; the scan goes over the series at each patch, there and back."""
+class BidirectionalScan(nn.Module):
+    """Splits each series into patch tokens, and scans across the series in both directions at each patch."""
 
     def __init__(self, is_plus=True):
         super().__init__()
@@ -60,10 +60,10 @@ class BothWays(nn.Module):
         return self.leave(t.transpose(1, 2).flatten(2)).transpose(1, 2) + now
 
 
-MODELS = {"linear": Linear, "without the +": lambda: BothWays(is_plus=False), "whole": BothWays}
+MODELS = {"linear": Linear, "without the +": lambda: BidirectionalScan(is_plus=False), "whole": BidirectionalScan}
 
 
 if __name__ == "__main__":
-    known = {"last value": stays(sales, CHAINS)}
+    known = {"last value": last_value_error(sales, CHAINS)}
     errors = compare(forecaster(MODELS, sales), MODELS, __file__, "mse", CHAINS, known=known)
     assert errors["whole"] < 0.9 * min(errors["linear"], errors["last value"])

@@ -1,8 +1,8 @@
-"""A language model of source code whose attention can subtract, at a cost linear in the length of the text.
+"""A language model of source code with zero-sum linear attention, whose weights can be negative.
 
 Paper: ZeroS (arXiv 2602.05230).
-Data: four packages of Python's own standard library (PSF licence), in the place of four firms' code.
-Who needs it: firms that want a model of their code or their tickets, and have long texts and small machines.
+Data: four packages of Python's standard library (PSF licence), standing in for the code of four companies.
+Use case: companies that want a model of their code or tickets, and have long texts and small machines.
 """
 
 import math
@@ -24,7 +24,7 @@ BYTES, LENGTH, WIDTH, HEADS = 128, 64, 64, 4
 
 @cache
 def code(firm, is_held_out):
-    """Pieces of `LENGTH` bytes, and the byte that follows each of them. Every eighth piece is held out."""
+    """Returns sequences of `LENGTH` bytes with next-byte targets. Every eighth sequence is held out."""
     files = sorted((Path(sysconfig.get_path("stdlib")) / FIRMS[firm]).rglob("*.py"))
     text = torch.tensor(bytearray(b"".join(file.read_bytes() for file in files))).long().clamp_max(BYTES - 1)
     pieces = text.unfold(0, LENGTH + 1, LENGTH)
@@ -35,11 +35,11 @@ def code(firm, is_held_out):
 
 
 class ZeroSum(nn.Module):
-    """Weights of a softmax over the logits s, less 1/t, so that they sum to 0, times the cosine of query and key.
+    """Zero-sum attention: softmax weights of the logits s minus 1/t, times the cosine similarity of query and key.
 
-    Their part of first order in s and the rest have a gate each. A logit belongs to a position and not to a pair, so
-    that every weight is a sum of three products: running sums over the text would do, and for 64 bytes a matrix is
-    quicker.
+    The first-order term in s and the remainder have separate gates. Each logit belongs to a position, not to a pair of
+    positions, so every weight is a sum of three products. Prefix sums would compute this in linear time, but for 64
+    bytes a matrix product is faster.
     """
 
     def __init__(self):
@@ -51,7 +51,8 @@ class ZeroSum(nn.Module):
         q, k, v, u = heads(self.enter(x), 4)
         first, rest = self.gates(x).sigmoid().unflatten(-1, (HEADS, 2)).transpose(1, 2).split(1, -1)
         t = torch.arange(1, x.shape[1] + 1)[:, None]
-        s = -(u * u.cumsum(2) / (t + 1)).sum(-1, keepdim=True) / u.shape[-1] ** 0.5  # Unlike what came before.
+        # Novelty relative to earlier tokens.
+        s = -(u * u.cumsum(2) / (t + 1)).sum(-1, keepdim=True) / u.shape[-1] ** 0.5
         power = (s - s.amax(2, keepdim=True)).exp()
         linear = (first - rest) / t
         asking = torch.cat([rest / power.cumsum(2), linear, -(rest + linear * s.cumsum(2)) / t], -1)
@@ -60,8 +61,8 @@ class ZeroSum(nn.Module):
         return self.leave(self.norm(found).transpose(1, 2).flatten(-2))
 
 
-class Positive(nn.Module):
-    """Baseline of equal cost: the usual linear attention, whose weights are positive and sum to 1."""
+class LinearAttention(nn.Module):
+    """Baseline of equal cost: standard linear attention, whose weights are positive and sum to 1."""
 
     def __init__(self):
         super().__init__()
@@ -74,12 +75,12 @@ class Positive(nn.Module):
 
 
 def heads(x, parts):
-    """`[batch, t, parts * WIDTH]` to as many times `[batch, HEADS, t, WIDTH / HEADS]`."""
+    """Splits `[batch, t, parts * WIDTH]` into `parts` tensors of shape `[batch, HEADS, t, WIDTH / HEADS]`."""
     return [part.unflatten(-1, (HEADS, -1)).transpose(1, 2) for part in x.chunk(parts, -1)]
 
 
-class Language(nn.Module):
-    """Reads bytes, looks back by an attention, and tells the next byte."""
+class LanguageModel(nn.Module):
+    """A byte-level language model with one attention layer."""
 
     def __init__(self, attention):
         super().__init__()
@@ -92,7 +93,7 @@ class Language(nn.Module):
         return self.head(x + self.look_back(x))
 
 
-MODELS = {"linear attention": Positive, "ZeroS": ZeroSum}
+MODELS = {"linear attention": LinearAttention, "ZeroS": ZeroSum}
 
 
 def loss(model, batch):
@@ -106,7 +107,7 @@ def measure(model, batch):
 
 if __name__ == "__main__":
     model = Torch(
-        lambda options: Language(MODELS[options["kind"]]),
+        lambda options: LanguageModel(MODELS[options["kind"]]),
         loss,
         train=lambda firm: code(firm, is_held_out=False),
         test=lambda firm: code(firm, is_held_out=True),

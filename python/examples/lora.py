@@ -1,6 +1,7 @@
-"""A pretrained transformer of which only the adapters and the new head are trained, and travel.
+"""LoRA fine-tuning of a pretrained transformer. Only the adapters and the new head are trained and uploaded.
 
-`python lora.py --local` trains here alone, `python lora.py` in a federation. Needs `pip install transformers peft`.
+`python lora.py --local` trains on this machine only, and `python lora.py` joins a federation. Both need
+`pip install transformers peft`.
 """
 
 import os
@@ -18,7 +19,7 @@ tokenizer = AutoTokenizer.from_pretrained(BASE)
 
 
 def adapted(options):
-    """The base is the same everywhere; head and adapters begin alike, since the run seeds them."""
+    """Builds the model. The run seeds this call, so the head and the adapters start out equal on all workers."""
     base = AutoModelForSequenceClassification.from_pretrained(BASE, num_labels=2)
     adapters = LoraConfig(task_type="SEQ_CLS", r=options.get("rank", 8), target_modules=["query", "value"])
     return get_peft_model(base, adapters)
@@ -41,7 +42,7 @@ def measure(model, batch):
 
 
 def reviews(first, last):
-    """Texts with their class; your own list of them in the real thing."""
+    """Returns synthetic (text, label) pairs. Replace this with your own data."""
     opinions = ["dull", "splendid", "a waste", "a joy", "broken at once", "just what I wanted"]
     things = ["this lamp", "the film", "our new kettle", "that phone", "my bicycle"]
     return [(f"{things[i % 5]}: {opinions[i % 6]}, {i} days later", i % 2) for i in range(first, last)]

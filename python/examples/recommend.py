@@ -1,9 +1,8 @@
-"""What a customer wants next, in names that say what a thing is.
+"""Next-item recommendation with semantic IDs, which describe an item by a few category codes.
 
-Paper: semantic IDs, on which SIDReasoner (arXiv 2603.23183) stands; its language model is left out.
-Data: baskets, generated. Four shops keep those of their 300 customers; half of a common catalogue is on each one's
-shelves.
-Who needs it: shops and media houses, whose baskets are personal data. The smaller the shop, the more it gains.
+Paper: semantic IDs, on which SIDReasoner (arXiv 2603.23183) builds. Its language model is omitted.
+Data: synthetic baskets. Each of four shops has 300 customers and stocks half of a common catalogue.
+Use case: shops and media companies, whose baskets are personal data. Smaller shops gain the most.
 """
 
 import math
@@ -18,12 +17,12 @@ from side_by_side import compare
 from starling.torch import Torch
 
 CODES, SEEN, WIDTH = 8, 4, 64
-ITEMS = CODES**3  # Each has a code for its department, its use and its price; the catalogue tells them.
+ITEMS = CODES**3  # Each item has a department code, a use code and a price code in the catalogue.
 
 
 @cache
 def baskets(shop, customers, seed):
-    """`SEEN` items and the next one: a thing calls for another, at the price that suits the person."""
+    """Generates `SEEN` purchases and the next one, which tends to be a related item in the customer's price range."""
     draw = torch.Generator().manual_seed(100 * shop + seed)
     on_shelf = torch.rand(ITEMS, generator=torch.Generator().manual_seed(shop)) < 0.5
     department, use, price = torch.randint(CODES, (3, customers), generator=draw)
@@ -34,14 +33,14 @@ def baskets(shop, customers, seed):
         department = torch.where(is_usual[0], department, other[0])
         use = torch.where(is_usual[1], (use + 3) % CODES, other[1])
         item = (department * CODES + use) * CODES + torch.where(is_usual[2], price, other[2])
-        for _ in range(CODES):  # Not on the shelf: the next dearer one.
+        for _ in range(CODES):  # Replaces an item that is not stocked with the next price level.
             item = torch.where(on_shelf[item], item, item // CODES * CODES + (item + 1) % CODES)
         bought.append(item)
     return TensorDataset(torch.stack(bought[:-1], 1), bought[-1])
 
 
-class Numbers(nn.Module):
-    """Baseline: the same network with a vector of its own for every item."""
+class ItemIdModel(nn.Module):
+    """Baseline: the same network with a separate embedding for each item ID."""
 
     def __init__(self):
         super().__init__()
@@ -49,12 +48,12 @@ class Numbers(nn.Module):
         self.think = nn.Sequential(nn.Linear(SEEN * WIDTH, 2 * WIDTH), nn.GELU(), nn.Linear(2 * WIDTH, ITEMS))
 
     def forward(self, seen, following):
-        """How unlikely each customer's next item was, in nats."""
+        """Returns the negative log-likelihood of each customer's next item, in nats."""
         return F.cross_entropy(self.think(self.item(seen).flatten(1)), following, reduction="none")
 
 
-class Names(nn.Module):
-    """One code after the other, each by those before it: the item's probability is their product."""
+class SemanticIdModel(nn.Module):
+    """Predicts the item's codes autoregressively. The item's probability is the product of theirs."""
 
     def __init__(self):
         super().__init__()
@@ -77,7 +76,7 @@ def codes(items):
     return items // CODES**2, items // CODES % CODES, items % CODES
 
 
-MODELS = {"numbers": Numbers, "names": Names}
+MODELS = {"numbers": ItemIdModel, "names": SemanticIdModel}
 
 
 def loss(model, batch):
@@ -97,5 +96,5 @@ if __name__ == "__main__":
         measure=measure,
     )
     bits = compare(model, MODELS, __file__, "bits")
-    at_random = math.log2(ITEMS / 2)  # Of the items on the shelf.
+    at_random = math.log2(ITEMS / 2)  # The loss of a uniform guess among the stocked items.
     assert bits["names"] < min(bits["numbers"], at_random) - 1

@@ -1,6 +1,6 @@
-"""Regression with a training loop of one's own, which stays as it is.
+"""Regression with an existing training loop, federated by iterating over `rounds`.
 
-`python regression.py --local` trains here alone, `python regression.py` in a federation.
+`python regression.py --local` trains on this machine only, and `python regression.py` joins a federation.
 """
 
 import sys
@@ -14,7 +14,7 @@ from starling.torch import Own, rounds
 
 
 def houses(n, seed):
-    """Six features and a price in hundred thousands; scaled targets make steps of a sensible size."""
+    """Generates six features and a price. The price is in units of 100,000 to keep the gradients small."""
     x = torch.randn(n, 6, generator=torch.Generator().manual_seed(seed))
     return TensorDataset(x, 3 + x[:, 0] * x[:, 1] + x[:, 2:].sum(1).sin())
 
@@ -35,7 +35,7 @@ if __name__ == "__main__":
         federation = own.alone(rounds=5)
     else:
         federation = rounds(own, name="site-3", coordinator="https://fl.example.org:7077")
-    for _ in federation:  # In the place of `for epoch in range(5)`.
+    for _ in federation:  # Replaces `for epoch in range(5)`.
         for x, y in DataLoader(train, batch_size=32, shuffle=True):
             optimizer.zero_grad()
             F.mse_loss(net(x).squeeze(1), y).backward()

@@ -1,10 +1,14 @@
-"""Federated algorithms of your own: `kind = "own", rule = "rules.py:Leash"` under `[algorithm]`, in a run file here."""
+"""Examples of custom federated algorithms.
+
+To use one, set `kind = "own"` and, for example, `rule = "rules.py:Leash"` under `[algorithm]` in a run file in this
+directory.
+"""
 
 from starling.rule import PeerRule, Plan, Rule, sign, sqrt
 
 
 class Momentum(Rule):
-    """FedAvg; the server remembers where it was going."""
+    """FedAvg with server momentum."""
 
     beta, server_lr = 0.9, 1.0
 
@@ -30,7 +34,7 @@ class Scaffold(Rule):
 
 
 class Leash(Rule):
-    """Made up: each client remembers how it drifts from the common direction, forgets slowly, and steers against it."""
+    """An invented example: each client corrects for a moving average of its drift from the mean direction."""
 
     strength, forget, pull = 0.5, 0.5, 0.01
     weighting = "uniform"
@@ -51,7 +55,7 @@ class Leash(Rule):
 
 
 class SparseMoves(Rule):
-    """Another local loss: it adds `lam * |w - start|_1`, so that few weights move."""
+    """Adds the L1 penalty `lam * |w - start|_1` to the local loss, so that few weights change."""
 
     lam = 0.01
 
@@ -60,7 +64,7 @@ class SparseMoves(Rule):
 
 
 class LocalAdam(Rule):
-    """Another local optimiser; its moments begin anew in each round."""
+    """Adam as the local optimiser. Its moments are reset in each round."""
 
     beta1, beta2, eps = 0.9, 0.99, 1e-3
 
@@ -72,7 +76,7 @@ class LocalAdam(Rule):
 
 
 class Tracking(PeerRule):
-    """For peers without a coordinator: gradient tracking (Nedić, Olshevsky and Shi 2017), seen from one peer."""
+    """Decentralised gradient tracking (Nedić, Olshevsky and Shi 2017), from the point of view of one peer."""
 
     def begin(self, own, do):
         g = do.gradient(own.x)
@@ -85,7 +89,7 @@ class Tracking(PeerRule):
 
 
 class Halfway(PeerRule):
-    """Made up: a peer goes a part of the way to the mean of its neighbours, and trains from there."""
+    """An invented example: after training, a peer moves only part of the way towards its neighbours' mean."""
 
     trust = 0.5
 

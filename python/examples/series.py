@@ -1,4 +1,4 @@
-"""Several series at several sites, measured and generated: what the forecasting examples share."""
+"""Shared code of the forecasting examples: real and synthetic multivariate time series, and baselines."""
 
 import csv
 from functools import cache, partial
@@ -17,7 +17,7 @@ AIRPORTS = ["EWR", "JFK", "LGA"]
 
 @cache
 def weather(airport, is_held_out):
-    """Temperature, dew point, pressure and wind at an airport. A gap takes the value before it, not one after it."""
+    """Loads temperature, dew point, pressure and wind at one airport. Missing values are forward-filled."""
     with open(Path(__file__).parent / f"weather/{AIRPORTS[airport]}.csv", encoding="utf-8") as file:
         rows, last = [], [0.0] * SERIES
         for row in list(csv.reader(file))[1:]:
@@ -28,7 +28,7 @@ def weather(airport, is_held_out):
 
 @cache
 def sales(chain, is_held_out):
-    """What shops sell in half a year, and what warehouse, plant and supplier feel of it 5 to 8 hours later each."""
+    """Generates half a year of shop sales, and demand at warehouse, plant and supplier, each 5 to 8 hours later."""
     draw = torch.Generator().manual_seed(chain)
     shops = torch.zeros(4380)
     for hour, news in enumerate(torch.randn(len(shops) - 1, generator=draw), 1):
@@ -38,7 +38,7 @@ def sales(chain, is_held_out):
 
 
 def windows(values, is_held_out):
-    """Pairs `[PAST, SERIES]` and `[AHEAD, SERIES]`, in deviations of the site's own; the last quarter is held out."""
+    """Returns standardised input `[PAST, SERIES]` and target `[AHEAD, SERIES]` pairs. The last quarter is held out."""
     cut = len(values) * 3 // 4
     values = (values - values[:cut].mean(0)) / values[:cut].std(0)
     pairs = (values[cut:] if is_held_out else values[:cut]).unfold(0, PAST + AHEAD, 5).transpose(1, 2)
@@ -46,7 +46,7 @@ def windows(values, is_held_out):
 
 
 class Linear(nn.Module):
-    """Baseline: one linear map for every series, of what differs from its last value."""
+    """Baseline: one linear map shared by all series, applied to their differences from the last value."""
 
     def __init__(self):
         super().__init__()
@@ -65,13 +65,13 @@ def measure(model, batch):
 
 
 def forecaster(models, data, loss=loss):
-    """One of several models, chosen by the run's option `kind`, with the data of each site."""
+    """Wraps the model that the run's option `kind` selects, together with each site's data."""
     train, test = partial(data, is_held_out=False), partial(data, is_held_out=True)
     return Torch(lambda options: models[options["kind"]](), loss, train, test, measure)
 
 
-def stays(data, sites):
-    """Baseline: the error if what is now stays."""
+def last_value_error(data, sites):
+    """Baseline: returns the mean squared error of repeating the last observed value."""
     test = [data(site, is_held_out=True)[:] for site in range(sites)]
     past, after = (torch.cat(part) for part in zip(*test, strict=True))
     return F.mse_loss(past[:, -1:].expand_as(after), after).item()

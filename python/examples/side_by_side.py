@@ -1,7 +1,7 @@
-"""What the worked examples share: several models trained at the same simulated sites, one after the other.
+"""Shared code of the worked examples: trains several models on the same simulated sites and compares them.
 
-`python NAME.py` does that, and draws `NAME.svg`. `python NAME.py --site 2 --coordinator URL` is one of the sites in a
-real federation, for `starling run submit NAME.toml`.
+`python NAME.py` runs the comparison and writes `NAME.svg`. `python NAME.py --site 2 --coordinator URL` runs one site of
+a real federation instead; start its run with `starling run submit NAME.toml`.
 """
 
 import argparse
@@ -14,16 +14,16 @@ import starling
 
 
 def read_flags(sites):
-    """The flags of an example."""
+    """Parses the command-line flags of an example."""
     parser = argparse.ArgumentParser(description=f"Without arguments it simulates {sites} sites.")
-    parser.add_argument("--alone", action="store_true", help="also train the last kind of model at each site alone")
-    parser.add_argument("--site", type=int, choices=range(sites), help="be one of the sites in a real federation")
-    parser.add_argument("--coordinator", help="where that federation is")
+    parser.add_argument("--alone", action="store_true", help="also train the last model at each site separately")
+    parser.add_argument("--site", type=int, choices=range(sites), help="run as this site of a real federation")
+    parser.add_argument("--coordinator", help="URL of that federation's coordinator")
     return parser.parse_args()
 
 
 def serve(model, flags):
-    """Works as a site of a real federation and ends the script, if the flags name a site."""
+    """If `--site` was given, runs as that site's worker in a real federation and then exits the script."""
     if flags.site is not None:
         name = f"worker-{flags.site + 1}"
         model.as_client(flags.site)
@@ -32,9 +32,9 @@ def serve(model, flags):
 
 
 def side_by_side(model, kinds, script, sites=4):
-    """Yields for each kind of model its name, what was measured after each round, and the file with its weights."""
+    """Trains each kind of model, and yields its name, its per-round metrics and the path of its weights."""
     flags = read_flags(sites)
-    torch.set_num_threads(1)  # These models are too small for more.
+    torch.set_num_threads(1)  # These models are too small to gain from more threads.
     serve(model, flags)
     run = Path(script).with_suffix(".toml")
     with tempfile.TemporaryDirectory() as out:
@@ -52,7 +52,7 @@ def side_by_side(model, kinds, script, sites=4):
 
 
 def compare(model, kinds, script, metric, sites=4, best=min, known=None):
-    """What each kind of model reaches at its best round, beside `known` baselines; draws them over the rounds."""
+    """Prints and returns the best metric of each model and of the `known` baselines, and plots their curves."""
     curves = {kind: [r[metric] for r in rounds] for kind, rounds, _ in side_by_side(model, kinds, script, sites)}
     length = max(map(len, curves.values()))
     if alone := [curves.pop(name) for name in list(curves) if name not in kinds]:
@@ -65,6 +65,6 @@ def compare(model, kinds, script, metric, sites=4, best=min, known=None):
 
 
 def show(found, metric):
-    """Prints a line for each name."""
+    """Prints one line for each model."""
     for name, value in found.items():
         print(f"{name:20}{value:8.3f}  {metric}")

@@ -1,9 +1,9 @@
-"""Half of a model's weights go, on data that stay where they are: which half is learned.
+"""Federated 2:4 pruning: learns which half of a model's weights to remove, without moving the data.
 
 Paper: MaskPro (arXiv 2506.12876).
-Data: handwritten digits of scikit-learn (`pip install scikit-learn`; BSD, data of UCI); each site has others.
-Who needs it: makers of devices whose chips run models faster that keep 2 of every 4 weights. Only their customers have
-the data. The weights are frozen: what travels is a logit for each.
+Data: the handwritten digits of scikit-learn (`pip install scikit-learn`; BSD, data from UCI), partitioned non-IID.
+Use case: makers of devices that accelerate 2:4 sparse models, where only the customers have the data. The weights are
+frozen, and each site uploads one mask logit per weight.
 """
 
 import math
@@ -24,7 +24,7 @@ SITES = 4
 
 
 def digits(is_held_out):
-    """Site 0 sees mostly 0, 1 and 2, site 1 mostly 2, 3, 4 and so on. A quarter is held out."""
+    """Partitions the digits so that site 0 has mostly 0 to 2, site 1 mostly 2 to 4, and so on. 25% is held out."""
     x, y = (torch.tensor(part) for part in load_digits(return_X_y=True))
     draw = torch.Generator().manual_seed(0)
     order = torch.randperm(len(y), generator=draw)
@@ -51,14 +51,14 @@ if __name__ == "__main__":
     train, test = digits(is_held_out=False), digits(is_held_out=True)
     x, y = (torch.cat(part) for part in zip(*(site.tensors for site in test), strict=True))
 
-    def tell(name, network):
+    def report(name, network):
         with torch.no_grad():
             found = {what: float(total / n) for what, (total, n) in measure(network, (x, y)).items()}
         print(f"{name:20}loss {found['loss']:.3f}, accuracy {found['accuracy']:.1%}")
         return found
 
     def trained(network, loss, out, **more):
-        """Rounds of a federation of the sites; the network has its weights in the end."""
+        """Simulates a federation, loads the final weights into `network` and returns the per-round metrics."""
         model = Torch(network, loss, train.__getitem__, test.__getitem__, measure)
         run = Path(__file__).with_suffix(".toml")
         rounds = starling.simulate(model, run, clients=SITES, out=out, quiet=True, **more)
@@ -70,15 +70,15 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as out:
         usual = "rounds=60", "local.epochs=1", "local.batch=32", "local.lr=0.3", 'local.schedule={kind="constant"}'
         trained(network, loss, f"{out}/all", set=usual)
-        whole = tell("all weights", network)
+        whole = report("all weights", network)
         half = Masked(network)
-        largest = tell("the largest 2 of 4", half)
+        largest = report("the largest 2 of 4", half)
         serve(Torch(half, mask_loss(loss), train.__getitem__, test.__getitem__, measure), flags)
         rounds = trained(half, mask_loss(loss), f"{out}/half")
-        learned = tell("the learned 2 of 4", half)
+        learned = report("the learned 2 of 4", half)
     save(half.pruned(), "sparse_masks.safetensors")  # For `torch.sparse.to_sparse_semi_structured` on a GPU.
     known = {"all weights": whole, "largest 2 of 4": largest}
     curves = {name: [found["loss"]] * len(rounds) for name, found in known.items()}
-    curves["learned 2 of 4"] = [found.get("loss", math.nan) for found in rounds]  # Not every round was measured.
+    curves["learned 2 of 4"] = [found.get("loss", math.nan) for found in rounds]  # Only some rounds are evaluated.
     starling.plot("sparse_masks.svg", curves, title="loss on held-out data", x="rounds")
     assert learned["loss"] < 0.9 * largest["loss"] and learned["accuracy"] > largest["accuracy"]

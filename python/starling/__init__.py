@@ -1,11 +1,12 @@
-"""Federated training of a model that you bring yourself.
+"""Federated training of custom models.
 
-``work(model)`` makes this process a worker of a federation. For PyTorch there is :class:`starling.torch.Torch`; any
-other framework implements :class:`Model`. Nothing here imports torch.
+`work` runs this process as a worker in a federation, and `simulate` trains with simulated clients on one machine. For
+PyTorch, wrap your module in `starling.torch.Torch`. For any other framework, subclass `Model`. Importing this package
+does not import PyTorch.
 """
 
+from starling.launcher import simulate, work
 from starling.model import Failure, Model, Tensor, Unsupported
-from starling.program import simulate, work
 from starling.results import plot
 
 __all__ = ["Failure", "Model", "Tensor", "Unsupported", "plot", "simulate", "work"]

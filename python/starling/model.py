@@ -1,7 +1,7 @@
-"""What a worker asks of a model, whatever it is written in.
+"""The framework-independent interface between a worker and a custom model.
 
-The binary does the local steps, keeps client state and talks to the coordinator. A model answers "loss and gradient of
-these examples at these weights", and says which tensors it has.
+The `starling` binary runs the local steps, stores client state and communicates with the coordinator. The model lists
+its tensors, and computes the loss and gradient of a batch at the weights in shared memory.
 """
 
 from __future__ import annotations
@@ -11,14 +11,26 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 Options = dict[str, Any]
-# A sum and its weight, and what is applied to their ratio after all workers' sums were added up.
+# `(sum, count)`, optionally with a function that is applied to the ratio after the sums of all workers are added.
 Metric = tuple[float, float] | tuple[float, float, Literal["sqrt", "exp"]]
-# Tells the number of steps done so far; raises `Cancelled` when the round is over for this worker.
+# Reports the number of steps completed so far. Raises `Cancelled` if the round has ended for this worker.
 Report = Callable[[int], None]
 
 
 class Tensor(NamedTuple):
-    """Part of the flat vector: `trained` by gradients, or a `buffer` such as BatchNorm's means."""
+    """The description of one tensor in the model's flat weight vector.
+
+    Attributes:
+        name: Unique name. Tensors are matched by name between workers and in weight files.
+        shape: Size of each dimension.
+        kind: `"trained"` for a parameter that has a gradient, or `"buffer"` for a statistic such as BatchNorm's running
+            mean.
+
+    Example:
+        >>> from starling import Tensor
+        >>> Tensor("fc.weight", (10, 256))
+        Tensor(name='fc.weight', shape=(10, 256), kind='trained')
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -26,9 +38,18 @@ class Tensor(NamedTuple):
 
 
 class Failure(Exception):
-    """Error whose text the coordinator may see; that of any other exception stays on this machine.
+    """An error whose message is safe to send to the coordinator.
 
-    `kind` says what is at fault: `data`, `model` or `training`.
+    The message of any other exception stays in the worker's log, because it may quote private data.
+
+    Args:
+        text: The error message. It must not contain private data.
+        kind: The source of the error: `"data"`, `"model"` or `"training"`.
+
+    Example:
+        >>> from starling import Failure
+        >>> Failure("the image folder is empty", "data").kind
+        'data'
     """
 
     def __init__(self, text: str, kind: str = "training") -> None:
@@ -37,94 +58,228 @@ class Failure(Exception):
 
 
 class Unsupported(Failure):
-    """Refusal of what this model cannot do."""
+    """A `Failure` that declines a request which the model does not support.
+
+    Args:
+        text: The reason. It may be sent to the coordinator.
+
+    Example:
+        >>> from starling import Unsupported
+        >>> Unsupported("this model has no test data").kind
+        'unsupported'
+    """
 
     def __init__(self, text: str) -> None:
         super().__init__(text, "unsupported")
 
 
 class Cancelled(Exception):
-    """End of a round before its last step."""
+    """Raised when a round ends before the worker has taken its last local step."""
 
 
 class Model(ABC):
-    """Base of models for :func:`starling.work`.
+    """Base class for custom models in any framework. Pass an instance to `work` or `simulate`.
 
-    A model that trains overrides `batches` and `gradient`, or `fit`; one that is measured overrides `evaluate`.
+    Every model implements `open`, `examples`, `bind` and `initial`. To train, it also implements either `batches` and
+    `gradient`, or `fit`. To report metrics, it implements `evaluate`. The `starling` binary calls these methods, so
+    your own code does not need to.
+
+    Example:
+        >>> import starling
+        >>> class Mean(starling.Model):  # Learns the mean of some numbers.
+        ...     values = [1.0, 2.0, 6.0]
+        ...     def open(self, options, seed, threads):
+        ...         return [starling.Tensor("mean", (1,))]
+        ...     def examples(self, client):
+        ...         return len(self.values), 0
+        ...     def bind(self, parts):
+        ...         self.w, self.g = parts["weights"].cast("f"), parts["gradient"].cast("f")
+        ...     def initial(self, seed):
+        ...         self.w[0] = 0.0
+        ...     def batches(self, client, batches, seed):
+        ...         self.indices = batches
+        ...     def gradient(self, batch, again):
+        ...         errors = [self.w[0] - self.values[i] for i in self.indices[batch]]
+        ...         self.g[0] = 2 * sum(errors) / len(errors)
+        ...         return sum(error**2 for error in errors) / len(errors)
+        >>> Mean().can
+        ['batches', 'gradient']
     """
 
     @property
     def can(self) -> Sequence[str]:
-        """Questions that not every model answers, and this one does."""
+        """The names of the optional methods that this model implements."""
         optional = ("batches", "gradient", "clipped_gradient", "run", "fit", "evaluate")
         return [name for name in optional if getattr(type(self), name) is not getattr(Model, name)]
 
     @abstractmethod
     def open(self, options: Options, seed: int, threads: int) -> Sequence[Tensor]:
-        """Tensors of the model for a run with these `[model.options]`: trained ones first, then buffers.
+        """Prepares the model for a run and lists its tensors.
 
-        `threads` is how many to compute with; 0: as many as the process likes.
+        Args:
+            options: The `[model.options]` table of the run file.
+            seed: The seed for building the model.
+            threads: The number of compute threads to use. 0 leaves the choice to the model.
+
+        Returns:
+            The tensors in the order of the flat weight vector: trained tensors first, then buffers.
         """
 
     def frozen(self) -> Sequence[tuple[str, str]]:
-        """Name and fingerprint of each part that is never trained and must be the same everywhere."""
+        """Lists the frozen tensors, which are never trained and must be identical on all workers.
+
+        Returns:
+            A `(name, fingerprint)` pair for each frozen tensor. The default is an empty list.
+        """
         return []
 
     @abstractmethod
     def examples(self, client: int | None) -> tuple[int, int]:
-        """Numbers of training and of test examples. `client` is one of a simulation's, `None` the worker itself."""
+        """Counts the examples of a client.
+
+        Args:
+            client: The index of a simulated client, or `None` for this worker's data.
+
+        Returns:
+            The number of training examples and the number of test examples.
+        """
 
     def labels(self) -> Sequence[int]:
-        """Class of each training example, for a simulation that divides one data set by classes."""
-        raise Unsupported("this model does not tell the classes of its examples")
+        """Lists the class labels, which a simulation needs for a non-IID partition by class.
+
+        Returns:
+            The label of each training example.
+
+        Raises:
+            Unsupported: If the model does not implement this method.
+        """
+        raise Unsupported("this model does not provide class labels; implement `labels` to partition its data by class")
 
     @abstractmethod
     def bind(self, parts: Mapping[str, memoryview]) -> None:
-        """Takes the memory that the binary shares: f32 vectors by name, `weights` and `gradient` always.
+        """Receives the memory that is shared with the binary.
 
-        The binary reads and writes it between the questions. It comes again with other parts when more are needed.
+        The binary reads and writes this memory between requests. It calls `bind` again if it needs more vectors.
+
+        Args:
+            parts: The bytes of each float32 vector, by name. `weights` and `gradient` are always present.
         """
 
     @abstractmethod
     def initial(self, seed: int) -> None:
-        """Writes the weights before any training to `weights`."""
+        """Writes the initial weights to the shared `weights` vector.
+
+        Args:
+            seed: The seed for random initialisation.
+        """
 
     def batches(self, client: int | None, batches: list[list[int]], seed: int) -> None:
-        """Announces the coming batches by the numbers of their examples, so that a loader can read ahead."""
-        raise Unsupported("this model takes no batches")
+        """Receives the upcoming training batches, so that a data loader can prefetch them.
+
+        Args:
+            client: The index of a simulated client, or `None` for this worker's data.
+            batches: The example indices of each batch.
+            seed: The seed for random operations such as augmentation and dropout.
+
+        Raises:
+            Unsupported: If the model does not implement this method.
+        """
+        raise Unsupported("this model does not implement `batches`")
 
     def gradient(self, batch: int, again: bool) -> float:
-        """Loss of an announced batch at `weights`; writes the gradient of the mean loss to `gradient`.
+        """Computes the gradient of a batch's mean loss at `weights`, and writes it to the shared `gradient` vector.
 
-        `again`: the same batch at other weights, with the same dropout and without another count in any statistics.
+        Args:
+            batch: An index into the list that was last passed to `batches`.
+            again: Whether the previous batch is being repeated at different weights. If so, use the same dropout masks
+                and do not update running statistics.
+
+        Returns:
+            The mean loss of the batch.
+
+        Raises:
+            Unsupported: If the model does not implement this method.
         """
-        raise Unsupported("this model gives no gradients")
+        raise Unsupported("this model does not implement `gradient`")
 
     def begin_private(self) -> None:  # noqa: B027
-        """Announces a DP-SGD run. Until the next `open`, the seeds of `batches` are secret and change every step."""
+        """Starts a DP-SGD run. Until the next `open`, the seeds passed to `batches` are secret and
+        change every step.
+        """
 
     def clipped_gradient(self, batch: int, norm: float, layers: bool) -> bool:
-        """Writes the sum of the records' gradients, each clipped to `norm`, to `gradient`.
+        """Writes the sum of the clipped per-record gradients to the shared `gradient` vector, for DP-SGD.
 
-        With `layers`, each layer is clipped separately to `norm` divided by the square root of the number of layers.
         A record's gradient must not depend on the other records of the batch, or on its position among them.
 
-        Return false or raise an exception if the sum is unusable. The binary then requests the records one at a time,
+        Return `False` or raise an exception if the sum is unusable. The binary then requests the records one at a time,
         and counts those that still fail as zero. Only `Unsupported` declines the round.
+
+        Args:
+            batch: An index into the list that was last passed to `batches`.
+            norm: The maximum L2 norm of one record's gradient.
+            layers: Whether to clip each layer separately, to `norm` divided by the square root of the number of layers.
+
+        Returns:
+            Whether the sum is usable.
+
+        Raises:
+            Unsupported: If the model cannot compute per-record gradients.
         """
-        raise Unsupported("this model gives no gradients of single examples")
+        raise Unsupported("this model does not implement `clipped_gradient`, which DP-SGD needs")
 
     def run(self, plan: Mapping[str, Any], vectors: Sequence[str], steps: int, report: Report) -> float:
-        """Mean loss of a whole local run by the binary's rule; leaves its end in `weights`."""
-        raise Unsupported("this model does no local runs by a plan")
+        """Takes all local steps of a round as the run's algorithm specifies, and writes the result to `weights`.
+
+        This method is an optional optimisation. Without it, the binary calls `gradient` for each step.
+
+        Args:
+            plan: The settings of the local steps, such as `lr`. The module `starling.torch.local_steps` describes them.
+            vectors: The names of the additional shared vectors that the plan uses.
+            steps: The number of steps. Each step uses the next batch that was passed to `batches`.
+            report: A function to call after each step with the number of completed steps. It raises an exception if the
+                round has ended; do not catch it.
+
+        Returns:
+            The mean loss over the steps.
+
+        Raises:
+            Unsupported: If the model does not implement this method.
+        """
+        raise Unsupported("this model does not implement `run`")
 
     def fit(self, round: int, lr: float, report: Report) -> Mapping[str, Any]:
-        """`steps` done and `loss`, each if known, of a whole local run by the model's own rule."""
-        raise Unsupported("this model has no training of its own")
+        """Trains for one round with the model's own optimiser, and writes the result to `weights`.
+
+        Args:
+            round: The round number.
+            lr: The learning rate of this round.
+            report: A function to call after each step, as in `run`.
+
+        Returns:
+            A mapping with the optional keys `steps` (the number of steps taken) and `loss` (their mean loss).
+
+        Raises:
+            Unsupported: If the model does not implement this method.
+        """
+        raise Unsupported("this model does not implement `fit`")
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None) -> Mapping[str, Metric]:
-        """Metrics at `weights` over the examples of `train` or `held_out`; `None`: over all of them."""
-        raise Unsupported("this model is not measured")
+        """Computes metrics at the weights in the shared `weights` vector.
+
+        Args:
+            client: The index of a simulated client, or `None` for this worker's data.
+            split: `"train"` or `"held_out"`.
+            examples: The indices of the examples to evaluate, or `None` for all of them.
+
+        Returns:
+            Each metric by name, as `(sum, count)`. An optional third element, `"sqrt"` or `"exp"`, is applied after the
+            sums of all workers have been added and divided.
+
+        Raises:
+            Unsupported: If the model cannot be evaluated on this split.
+        """
+        raise Unsupported("this model does not implement `evaluate`")
 
     def close(self) -> None:  # noqa: B027
-        """Ends what only the questions needed, such as processes that load data."""
+        """Releases the resources that were used to serve requests, such as data loader processes."""

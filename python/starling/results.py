@@ -1,6 +1,6 @@
-"""What a simulation measured, as Python values, and a picture of it.
+"""Reads the metrics of a simulation and plots curves as SVG.
 
-Nothing here needs more than Python itself: a script that trains on a server has no library for plots.
+Only the standard library is used, because training servers often have no plotting library.
 """
 
 from __future__ import annotations
@@ -12,30 +12,48 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from xml.sax.saxutils import escape
 
-# Measurements after a round, by name.
+# The metrics of one round, by name.
 Round = dict[str, float]
-# Sides and margins of a picture, in pixels.
+# Size and margins of a plot, in pixels.
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 640, 280, 56, 150, 30, 34
-# Distinct for people who see colours otherwise, too (Okabe and Ito).
+# The Okabe-Ito palette, which is safe for colour-blind readers.
 COLOURS = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000"]
 TICKS = 5
 
 
 def read_rounds(out: str | os.PathLike[str]) -> list[Round]:
-    """Metrics after each round of the simulation in a folder, by the names that `measure` gave.
+    """Reads the per-round metrics of a simulation.
 
-    `round` counts from 0, `train_loss` and `loss` are there besides. What was not measured is left out. The folder of a
-    sweep has no rounds of its own, but a folder for each of its points.
+    Args:
+        out: The simulation's output directory.
+
+    Returns:
+        One dictionary per round with `round` (from 0), `train_loss`, `loss` and the metrics from `measure`. Metrics
+        that were not measured are absent. The list is empty for a sweep, which has a subdirectory for each trial.
     """
     file = Path(out, "metrics.jsonl")
     if not file.exists():
         return []
     with file.open(encoding="utf-8") as lines:
-        return [_flat(json.loads(line)) for line in lines]
+        return [_flatten_metrics(json.loads(line)) for line in lines]
 
 
 def plot(file: str | os.PathLike[str], curves: Mapping[str, Sequence[float]], *, title: str = "", x: str = "") -> None:
-    """Draws curves of numbers into an SVG file, each with its name at its end; `x` is what their places are."""
+    """Writes a line chart to an SVG file.
+
+    Args:
+        file: The path of the file to write.
+        curves: The y values of each curve, by label. The x value is the index. Non-finite values are skipped.
+        title: The title of the chart.
+        x: The label of the x axis.
+
+    Raises:
+        ValueError: If no curve has a finite value.
+
+    Example:
+        >>> import starling
+        >>> starling.plot("loss.svg", {"FedAvg": [2.3, 1.1, 0.7], "SCAFFOLD": [2.3, 0.9, 0.5]}, x="round")
+    """
     known = [value for curve in curves.values() for value in curve if math.isfinite(value)]
     if not known:
         raise ValueError("there is nothing to draw: expected at least one curve with a finite value")
@@ -44,10 +62,10 @@ def plot(file: str | os.PathLike[str], curves: Mapping[str, Sequence[float]], *,
     longest = max(len(curve) for curve in curves.values())
     right, bottom = WIDTH - RIGHT, HEIGHT - BOTTOM
 
-    def across(at: float) -> float:
+    def x_pixel(at: float) -> float:
         return LEFT + at / max(longest - 1, 1) * (right - LEFT)
 
-    def up(value: float) -> float:
+    def y_pixel(value: float) -> float:
         return bottom - (value - low) / (high - low) * (bottom - TOP)
 
     parts = [
@@ -58,27 +76,27 @@ def plot(file: str | os.PathLike[str], curves: Mapping[str, Sequence[float]], *,
         _text((LEFT + right) / 2, HEIGHT - 6, x, anchor="middle"),
     ]
     for step in steps:
-        parts.append(f'<path d="M{LEFT} {up(step):.1f}H{right}" stroke="#e2e4e8"/>')
-        parts.append(_text(LEFT - 6, up(step) + 4, f"{step:g}", anchor="end"))
+        parts.append(f'<path d="M{LEFT} {y_pixel(step):.1f}H{right}" stroke="#e2e4e8"/>')
+        parts.append(_text(LEFT - 6, y_pixel(step) + 4, f"{step:g}", anchor="end"))
     for at in _ticks(0, longest - 1) if longest > 1 else []:
         if at == int(at) and at < longest:
-            parts.append(_text(across(at), bottom + 15, f"{at:g}", anchor="middle"))
+            parts.append(_text(x_pixel(at), bottom + 15, f"{at:g}", anchor="middle"))
     names = []
     for number, (name, curve) in enumerate(curves.items()):
         colour = COLOURS[number % len(COLOURS)]
-        places = [(across(at), up(value)) for at, value in enumerate(curve) if math.isfinite(value)]
+        places = [(x_pixel(at), y_pixel(value)) for at, value in enumerate(curve) if math.isfinite(value)]
         points = " ".join(f"{left:.1f},{top:.1f}" for left, top in places)
         parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>')
         names.append((places[-1][1] if places else TOP, name, colour))
     lowest = -math.inf
-    for top, name, colour in sorted(names):  # Each below the last, so that none covers another.
+    for top, name, colour in sorted(names):  # Moves labels down so that they do not overlap.
         lowest = max(top + 4, lowest + 14)
         parts.append(_text(right + 8, lowest, name, colour=colour))
     Path(file).write_text("\n".join([*filter(None, parts), "</svg>\n"]), encoding="utf-8")
 
 
-def _flat(line: Mapping[str, object]) -> Round:
-    """One line of `metrics.jsonl` with the names that a model's owner knows."""
+def _flatten_metrics(line: Mapping[str, object]) -> Round:
+    """Converts one record of `metrics.jsonl` to a flat dictionary with the metric names of the Python API."""
     named = line.get("eval_metrics")
     found = {
         "round": line["round"],
@@ -91,7 +109,7 @@ def _flat(line: Mapping[str, object]) -> Round:
 
 
 def _ticks(low: float, high: float) -> list[float]:
-    """About `TICKS` round numbers from below a range to above it."""
+    """Returns about `TICKS` evenly spaced round numbers that cover a range."""
     span = high - low or abs(high) or 1.0
     power = 10.0 ** math.floor(math.log10(span / TICKS))
     step = next(power * factor for factor in (1, 2, 5, 10) if span / (power * factor) <= TICKS)

@@ -1,9 +1,11 @@
-"""The wire between the binary, which asks, and this process, which answers for its model.
+"""The request-response protocol between the `starling` binary (client) and the model in this process (server).
 
-A frame is its length (u32, little endian) and a JSON object. Weights and gradients lie in a file in memory that the
-binary makes, so that no frame is large. One question is under way at a time; only `cancel` may come before the answer.
+A frame is a length (u32, little endian) followed by a JSON object. Weights and gradients are in a shared memory file
+that the binary creates, so frames stay small. Only one request is in flight at a time, and only `cancel` may arrive
+before its response.
 
-Unknown questions are answered `unsupported` and unknown keys are ignored: a newer binary can ask an older library.
+Unknown requests get the error `unsupported` and unknown keys are ignored, so a newer binary works with an older
+package.
 """
 
 from __future__ import annotations
@@ -25,62 +27,64 @@ from starling.model import Cancelled, Failure, Model, Unsupported
 
 PROTOCOL = 1
 LARGEST_FRAME = 64 << 20
-# Rounds that may fail one after the other before their first step: then it is the code, and not the data.
+# After this many consecutive rounds fail before their first step, the cause is assumed to be the code, not the data.
 FAILURES_MAX = 3
-# Seconds between two reports of the steps that are done.
-REPORT_PAUSE = 0.5
+# Minimum number of seconds between progress reports.
+REPORT_INTERVAL = 0.5
 
 Json = dict[str, Any]
 
 
-class Line:
-    """One end of the socket."""
+class Connection:
+    """A Unix socket that carries JSON frames and file descriptors."""
 
     def __init__(self, end: socket.socket) -> None:
         self._end = end
         self._files: list[int] = []
-        # A data loader's process must not keep the line open when this one dies.
+        # A forked data loader process must not keep the connection open after this process dies.
         os.register_at_fork(after_in_child=end.close)
 
     def send(self, message: Json) -> None:
+        """Sends one message."""
         body = json.dumps(message, allow_nan=False, separators=(",", ":")).encode()
         self._end.sendall(struct.pack("<I", len(body)) + body)
 
     def receive(self) -> Json | None:
-        """The next message; `None` when the other side is gone."""
-        head = self._exactly(4)
+        """Returns the next message, or `None` if the other side has disconnected."""
+        head = self._read_exactly(4)
         if head is None:
             return None
         (length,) = struct.unpack("<I", head)
         if length > LARGEST_FRAME:
-            raise ConnectionError(f"a frame of {length} bytes, expected at most {LARGEST_FRAME}")
-        body = self._exactly(length)
+            raise ConnectionError(f"received a frame of {length} bytes, expected at most {LARGEST_FRAME}")
+        body = self._read_exactly(length)
         return None if body is None else json.loads(body)
 
-    def waiting(self) -> bool:
-        """Whether something came that nobody has read."""
+    def has_input(self) -> bool:
+        """Returns whether the socket has unread data or has been closed."""
         return bool(select.select([self._end], [], [], 0)[0])
 
     def map_file(self, length: int) -> memoryview:
-        """Memory of the file whose descriptor came with the last message."""
+        """Maps `length` bytes of the file whose descriptor arrived with the last message."""
         if not self._files:
-            raise Failure("no descriptor came with the memory", "protocol")
+            raise Failure("the `memory` request carried no file descriptor", "protocol")
         file = self._files.pop()
         try:
             return memoryview(mmap.mmap(file, length))
         finally:
             os.close(file)
 
-    def hang_up(self) -> None:
-        """Ends the talk: the other side notices, whoever else holds this end, and nothing more is received here."""
+    def disconnect(self) -> None:
+        """Disconnects in both directions, even if another process still holds this end of the socket."""
         with suppress(OSError):
             self._end.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        self.hang_up()
+        """Disconnects and releases the socket."""
+        self.disconnect()
         self._end.close()
 
-    def _exactly(self, length: int) -> bytes | None:
+    def _read_exactly(self, length: int) -> bytes | None:
         parts = []
         while length:
             try:
@@ -96,76 +100,79 @@ class Line:
 
 
 class Responder:
-    """Answers the binary's questions with a model."""
+    """Serves the binary's requests by calling a model."""
 
-    def __init__(self, model: Model, line: Line, *, is_child: bool) -> None:
-        """`is_child`: the binary started this process, sets its threads and decides when to give up."""
-        self._model, self._line, self._is_child = model, line, is_child
+    def __init__(self, model: Model, connection: Connection, *, is_child: bool) -> None:
+        """If `is_child` is true, the binary started this process, sets its thread count and decides when to give up."""
+        self._model, self._connection, self._is_child = model, connection, is_child
         self._failures = 0
-        # Whether the open model takes private steps, in which no record may make this process give up.
+        # Whether the current run uses DP-SGD. If so, a bad record must never make this process exit.
         self._is_private = False
-        # Steps of the last run, and when they were reported.
+        # The number of steps completed in the last `run` request, and the time of the last progress report.
         self._steps, self._reported = 0, 0.0
 
-    def serve(self, left: str | None = None) -> Json | None:
-        """Answers until the binary is gone (`None`) or asks `left`, which the caller answers by `reply`."""
-        while (question := self._line.receive()) is not None:
-            what = question.get("ask")
+    def serve(self, until: str | None = None) -> Json | None:
+        """Serves requests until the binary disconnects (returns `None`) or sends a request of the type `until`.
+
+        That request is returned, and the caller must respond to it with `reply`.
+        """
+        while (request := self._connection.receive()) is not None:
+            what = request.get("ask")
             if what == "close":
                 return None
             if what == "cancel":
-                continue  # The answer was under way already.
-            if what == left:
-                return question
-            if not self.reply(self._answer_or_error(question)):
+                continue  # The response was already sent.
+            if what == until:
+                return request
+            if not self.reply(self._handle_or_error(request)):
                 return None
             if self._failures >= FAILURES_MAX and not self._is_child:
                 print(f"{FAILURES_MAX} rounds in a row failed before their first step; giving up", file=sys.stderr)
                 raise SystemExit(1)
         return None
 
-    def reply(self, answer: Json) -> bool:
-        """Sends an answer; false if the binary is gone."""
+    def reply(self, response: Json) -> bool:
+        """Sends a response. Returns false if the binary has disconnected."""
         try:
-            self._line.send(answer)
+            self._connection.send(response)
         except (BrokenPipeError, ConnectionResetError):
             return False
         return True
 
-    def _answer_or_error(self, question: Json) -> Json:
+    def _handle_or_error(self, request: Json) -> Json:
         try:
-            return self._answer(question)
+            return self._handle(request)
         except Cancelled:
             return {"error": {"kind": "cancelled", "text": "the round is over"}}
-        except Unsupported as refusal:  # The binary logs it where it matters: it may only have tried.
+        except Unsupported as refusal:  # The binary may only be probing, so it decides whether to log this.
             return {"error": {"kind": refusal.kind, "text": str(refusal)}}
         except Exception as error:
-            traceback.print_exc()  # Stays on this machine: it may quote data.
-            if self._is_private and question["ask"] == "clipped_gradient":
+            traceback.print_exc()  # Logged locally only, because it may quote private data.
+            if self._is_private and request["ask"] == "clipped_gradient":
                 return {"finite": False}  # A record may be the cause, which must stay secret.
-            # An evaluation after a round does not end it.
-            if question.get("split") != "held_out" and not (self._is_private and question["ask"] == "batches"):
+            # A failed evaluation on held-out data does not fail the round.
+            if request.get("split") != "held_out" and not (self._is_private and request["ask"] == "batches"):
                 self._failures += 1
-            return _error_answer(question, error)
+            return _error_response(request, error)
 
-    def _answer(self, question: Json) -> Json:
-        model, client = self._model, question.get("client")
-        match question.get("ask"):
+    def _handle(self, request: Json) -> Json:
+        model, client = self._model, request.get("client")
+        match request.get("ask"):
             case "hello":
-                return _greet(model, question["protocol"])
+                return _handshake(model, request["protocol"])
             case "open":
                 self._is_private = False
-                threads = question.get("threads", 0) if self._is_child else 0
-                opened = model.open(question.get("options") or {}, question.get("seed") or 0, threads)
+                threads = request.get("threads", 0) if self._is_child else 0
+                opened = model.open(request.get("options") or {}, request.get("seed") or 0, threads)
                 tensors = [[tensor.name, list(tensor.shape), tensor.kind] for tensor in opened]
                 return {"tensors": tensors, "frozen": [list(part) for part in model.frozen()], "can": list(model.can)}
             case "memory":
-                memory = self._line.map_file(question["bytes"])
-                parts = question["parts"].items()
+                memory = self._connection.map_file(request["bytes"])
+                parts = request["parts"].items()
                 model.bind({name: memory[at : at + 4 * scalars] for name, (at, scalars) in parts})
                 return {}
             case "initial":
-                model.initial(question["seed"])
+                model.initial(request["seed"])
                 return {}
             case "examples":
                 train, test = model.examples(client)
@@ -173,10 +180,10 @@ class Responder:
             case "labels":
                 return {"labels": [int(label) for label in model.labels()]}
             case "batches":
-                model.batches(client, question["batches"], question["seed"])
+                model.batches(client, request["batches"], request["seed"])
                 return {}
             case "gradient":
-                loss = model.gradient(question["batch"], question.get("again", False))
+                loss = model.gradient(request["batch"], request.get("again", False))
                 self._failures = 0
                 return {"loss": finite(loss)}
             case "begin_private":
@@ -184,65 +191,65 @@ class Responder:
                 model.begin_private()
                 return {}
             case "clipped_gradient":
-                layers = question.get("layers", False)
-                is_finite = model.clipped_gradient(question["batch"], question["norm"], layers)
+                layers = request.get("layers", False)
+                is_finite = model.clipped_gradient(request["batch"], request["norm"], layers)
                 self._failures = 0
                 return {"finite": bool(is_finite)}
             case "run":
-                plan, vectors, steps = question["plan"], question.get("vectors", []), question["steps"]
-                if "batches" in question:
-                    model.batches(client, question["batches"], question["seed"])
+                plan, vectors, steps = request["plan"], request.get("vectors", []), request["steps"]
+                if "batches" in request:
+                    model.batches(client, request["batches"], request["seed"])
                 loss = model.run(plan, vectors, steps, self._report_step)
                 return {"loss": finite(loss), "steps": self._steps}
             case "fit":
-                fitted = model.fit(question["round"], question["lr"], self._note_step)
-                told = {"loss": finite(fitted["loss"])} if "loss" in fitted else {}
-                return {"steps": fitted.get("steps"), **told}
+                fitted = model.fit(request["round"], request["lr"], self._check_cancelled)
+                loss_entry = {"loss": finite(fitted["loss"])} if "loss" in fitted else {}
+                return {"steps": fitted.get("steps"), **loss_entry}
             case "evaluate":
-                metrics = model.evaluate(client, question["split"], question.get("examples"))
+                metrics = model.evaluate(client, request["split"], request.get("examples"))
                 return {
                     "metrics": {
                         name: [finite(ratio[0]), finite(ratio[1]), *ratio[2:]] for name, ratio in metrics.items()
                     }
                 }
             case unknown:
-                raise Unsupported(f"this version of the library does not know the question `{unknown}`")
+                raise Unsupported(f"this version of the Python package does not support the request `{unknown}`")
 
-    def _note_step(self, step: int) -> None:
+    def _check_cancelled(self, step: int) -> None:
         self._failures = 0
-        # Nothing but `cancel` may come now; it is read as the next question.
-        if self._line.waiting():
+        # Only `cancel` can arrive during a request. `serve` reads and discards it afterwards.
+        if self._connection.has_input():
             raise Cancelled
 
     def _report_step(self, step: int) -> None:
-        self._note_step(step)
+        self._check_cancelled(step)
         self._steps = step
-        if (now := time.monotonic()) > self._reported + REPORT_PAUSE:
+        if (now := time.monotonic()) > self._reported + REPORT_INTERVAL:
             self._reported = now
-            self._line.send({"step": step})
+            self._connection.send({"step": step})
 
 
 def finite(number: float) -> float | None:
-    """JSON knows no infinity; the binary reads `null` as "diverged"."""
+    """Returns `None` for a non-finite number, which JSON cannot represent. The binary reads `null` as divergence."""
     return float(number) if math.isfinite(number) else None
 
 
-def _greet(model: Model, protocols: list[int]) -> Json:
+def _handshake(model: Model, protocols: list[int]) -> Json:
     lowest, highest = protocols
     if lowest <= PROTOCOL <= highest:
         return {"protocol": PROTOCOL, "can": list(model.can)}
-    text = f"the package speaks protocol {PROTOCOL}, the binary {lowest} to {highest}; install equal versions of both"
+    text = f"the package uses protocol {PROTOCOL}, the binary {lowest} to {highest}; install equal versions of both"
     return {"error": {"kind": "protocol", "text": text}}
 
 
-def _error_answer(question: Json, error: Exception) -> Json:
+def _error_response(request: Json, error: Exception) -> Json:
     if isinstance(error, Failure):
         return {"error": {"kind": error.kind, "text": str(error)}}
-    text = f"{type(error).__name__}; the worker's own log says more"
-    return {"error": {"kind": _blamed(question["ask"]), "text": text}}
+    text = f"{type(error).__name__}; see the worker's log for details"
+    return {"error": {"kind": _error_kind(request["ask"]), "text": text}}
 
 
-def _blamed(question: str) -> str:
-    """What is at fault when an answer fails for a reason that stays here."""
+def _error_kind(request: str) -> str:
+    """Returns the error kind to report for a failed request whose exception message stays private."""
     kinds = {"open": "model", "memory": "model", "initial": "model"}
-    return kinds.get(question, "data" if question in ("examples", "labels", "batches") else "training")
+    return kinds.get(request, "data" if request in ("examples", "labels", "batches") else "training")

@@ -1,4 +1,4 @@
-"""Environment of the tests and of the processes that they start."""
+"""Environment settings for the tests and for the processes that they start."""
 
 import os
 import signal
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-# Tests share few cores with each other's processes; read before torch is imported.
+# The tests' processes share a few cores. These variables must be set before torch is imported.
 os.environ["OMP_NUM_THREADS"] = "1"
 os.environ["OMP_WAIT_POLICY"] = "passive"
 os.environ["HF_HUB_OFFLINE"] = "1"
@@ -17,7 +17,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 @pytest.fixture(scope="session")
 def program():
-    """The `starling` program: `STARLING_PROGRAM`, or the one that cargo built last."""
+    """Returns the path of the `starling` binary: `STARLING_PROGRAM`, or else cargo's debug build."""
     given, built = os.getenv("STARLING_PROGRAM"), Path(__file__).parents[2] / "target/debug/starling"
     found = Path(given).absolute() if given else built
     if not found.exists() and not given and os.getenv("STARLING_PROGRAM_NEEDED") != "1":

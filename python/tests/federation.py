@@ -11,12 +11,14 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-# Seconds after which a process counts as hanging. The longest take 40 on a core of their own, and tests share cores.
+# Seconds after which a process counts as hung. The slowest takes 40 s on a dedicated core, and tests share cores.
 PATIENCE = 400
 
 
 class Processes:
-    """Processes that a test starts in a folder, and all that descend from them: their environment has a mark."""
+    """The processes that a test starts in a directory. An environment variable identifies them and
+    their descendants.
+    """
 
     def __init__(self, folder, program):
         # The package starts the `starling` that is on the path.
@@ -36,20 +38,20 @@ class Processes:
                 env={**self.environment, **environment},
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # As a terminal has it: Ctrl-C reaches the script with its loaders.
+                start_new_session=True,  # As in a terminal, Ctrl-C reaches the script and its loader processes.
             )
         self._started[name] = process
         return process
 
     def kill(self, name):
-        """Ends a process by force; gives the command that starts it again."""
+        """Kills a process and returns the command that restarts it."""
         process = self._started[name]
         process.kill()
         process.wait()
         return process.args
 
     def run(self, *command, **environment):
-        """What a command that succeeds prints."""
+        """Runs a command that must succeed, and returns its output."""
         ended = subprocess.run(
             [str(part) for part in command],
             cwd=self.folder,
@@ -62,7 +64,7 @@ class Processes:
         return ended.stdout
 
     def log(self, name):
-        """What a process has printed so far."""
+        """Returns a process's output so far."""
         return (self.folder / f"{name}.log").read_text()
 
     def wait_for(self, text, name):
@@ -70,7 +72,7 @@ class Processes:
         wait_until(lambda: text in self.log(name), f"`{text}` from {name}")
 
     def alive(self):
-        """Number and command of each process that is left."""
+        """Returns the ID and command of each process that is still running."""
         found = {}
         for folder in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
@@ -82,7 +84,7 @@ class Processes:
         return self
 
     def __exit__(self, *error):
-        """Ends what is left, by force."""
+        """Kills the remaining processes."""
         for number in self.alive():
             with suppress(ProcessLookupError):
                 os.kill(number, signal.SIGKILL)
@@ -97,10 +99,10 @@ class Processes:
 
 
 class Federation(Processes):
-    """A coordinator, and the workers that are started beside it."""
+    """A coordinator and its workers."""
 
     def __init__(self, folder, program, *, is_open=True):
-        """`is_open`: it serves without certificates."""
+        """With `is_open`, the coordinator accepts workers without certificates."""
         super().__init__(folder, program)
         self._is_open = is_open
         if not is_open:
@@ -112,7 +114,7 @@ class Federation(Processes):
         page = ["--page", "127.0.0.1:0", "--page-address-file", "page"]
         self.start("coordinator", "starling", "coordinator", "--config", config, "--address-file", "address", *page)
         address = self._address("address")
-        config.write_text(changed(config.read_text(), "127.0.0.1:0", address))  # Where workers look for it later.
+        config.write_text(changed(config.read_text(), "127.0.0.1:0", address))  # Keeps the address after a restart.
         self.url = f"{'http' if is_open else 'https'}://{address}"
         self.page = f"http://{self._address('page')}"
         self.environment["STARLING_COORDINATOR"] = self.url
@@ -124,15 +126,15 @@ class Federation(Processes):
         return file.read_text().strip()
 
     def work(self, name, script, python=sys.executable):
-        """Starts a worker with a model of its own: `python SCRIPT NAME COORDINATOR`."""
-        # Each has a file of its own: one that is written anew may be empty when the worker before reads it.
+        """Starts a worker with a custom model: `python SCRIPT NAME COORDINATOR`."""
+        # One file per worker, because rewriting a shared file could empty it while another worker reads it.
         file = self.folder / f"{name}.py"
         file.write_text(script)
         token = {} if self._is_open else {"STARLING__TOKEN": self.run("starling", "token", "create", "--name", name)}
         return self.start(name, python, file, name, self.url, **token)
 
     def serve(self, name, script, keys=""):
-        """Starts a worker as a service, which starts the script; `keys` are more of its configuration."""
+        """Starts a worker daemon that starts the script. `keys` is appended to its configuration."""
         (self.folder / f"{name}.py").write_text(script)
         command = json.dumps([sys.executable, f"{name}.py"])
         config = f"name = '{name}'\ncoordinator = '{self.url}'\nstate_dir = '{name}'\n{keys}\n"
@@ -140,30 +142,30 @@ class Federation(Processes):
         return self.start(name, "starling", "worker", "--config", f"{name}.toml")
 
     def submit(self, run, *flags):
-        """Submits a run, whose name it gives."""
+        """Submits a run and returns its name."""
         (self.folder / "run.toml").write_text(run)
         told = self.run("starling", "run", "submit", "run.toml", "--json", *flags)
         return json.loads(told.splitlines()[0])["id"]
 
     def train(self, run, *flags):
-        """Submits a run and waits for its end; gives its name and what was measured after its last round."""
+        """Submits a run, waits for it to finish, and returns its name and its last round's metrics."""
         name = self.submit(run, *flags)
         return name, self.last_metrics(name)
 
     def last_metrics(self, name):
-        """What was measured after the last round of a run, for whose end this waits."""
+        """Waits for a run to finish and returns its last round's metrics."""
         self.run("starling", "run", "watch", name)
         return json.loads(self.run("starling", "run", "show", name, "--json"))["metrics"][-1]
 
     def wait_for_nobody(self):
-        """Waits until the coordinator alone is left."""
+        """Waits until only the coordinator is still running."""
         wait_until(
             lambda: self.alive().keys() <= {self._started["coordinator"].pid}, lambda: f"the end of {self.alive()}"
         )
 
 
 def free_addresses(count):
-    """Addresses on this machine at which nobody listens."""
+    """Returns unused loopback addresses."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     addresses = [f"127.0.0.1:{end.getsockname()[1]}" for end in sockets]
     for end in sockets:
@@ -172,13 +174,13 @@ def free_addresses(count):
 
 
 def changed(text, old, new):
-    """A text in which something stands for something else."""
+    """Replaces `old`, which must occur in the text, with `new`."""
     assert old in text
     return text.replace(old, new)
 
 
 def run_file(rounds, lr, batch=50, workers=2):
-    """A run for workers with a model of their own."""
+    """Returns a run file for workers with a custom model."""
     return f"""
 name = "own"
 rounds = {rounds}
@@ -190,7 +192,7 @@ evaluation = {{ federated = true }}
 
 
 def wait_until(condition, what):
-    """Waits for a condition; `what` is it in words."""
+    """Waits for a condition. `what` describes it in the timeout message."""
     end = time.monotonic() + PATIENCE
     while not condition():
         assert time.monotonic() < end, f"waited {PATIENCE} s for {what() if callable(what) else what}"

@@ -1,4 +1,4 @@
-"""Models and data for the tests; `python models.py NAME` answers for one of them."""
+"""Models and data for the tests. `python models.py NAME` serves one of the models."""
 
 import random
 import sys
@@ -14,7 +14,7 @@ from starling.torch import Own, Torch, rounds
 
 
 class Drawn(torch.utils.data.Dataset):
-    """Inputs and classes that depend on their number alone, or on the shared generators, too."""
+    """Examples that depend only on their index, or optionally also on the global random generators."""
 
     def __init__(self, length, *shape, is_augmented=False):
         self.length, self.shape, self.is_augmented = length, shape, is_augmented

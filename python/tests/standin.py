@@ -1,7 +1,7 @@
-"""The binary's end of the line, for tests.
+"""A mock of the binary's side of the model protocol.
 
-`Binary` asks a model that answers in a thread of this process, or in a process of its own. `python standin.py` stands
-in for the program that `starling.work` starts; what it does is its first argument.
+`Binary` sends requests to a model in a thread or in a subprocess. `python standin.py` replaces the binary that
+`starling.work` starts, and its first argument selects the scenario.
 """
 
 import json
@@ -15,32 +15,32 @@ import threading
 
 import torch
 
-from starling.program import SOCKET
-from starling.torch.walk import Walk
-from starling.wire import Line, Responder
+from starling.launcher import SOCKET
+from starling.torch.local_steps import LocalSteps
+from starling.wire import Connection, Responder
 
 PAGE = 4096
 
 
 class Refused(Exception):
-    """What the model answered instead."""
+    """An error response from the model."""
 
 
 class Binary:
-    """One end of the line, with the memory that both ends see."""
+    """The binary's end of the connection, with the shared memory."""
 
     def __init__(self, line, child=None):
         self.line, self.child, self.thread, self.exit_code = line, child, None, None
 
     @classmethod
     def over(cls, model, is_child=True):
-        """Asks a model that answers in a thread."""
+        """Connects to a model that is served in a thread."""
         ours, theirs = socket.socketpair()
         binary = cls(ours)
 
         def serve():
             try:
-                Responder(model, Line(theirs), is_child=is_child).serve()
+                Responder(model, Connection(theirs), is_child=is_child).serve()
             except SystemExit as exit:
                 binary.exit_code = exit.code
 
@@ -50,14 +50,14 @@ class Binary:
 
     @classmethod
     def start(cls, command, **environment):
-        """Asks a process, as a daemon does."""
+        """Starts a model process and connects to it, as a worker daemon does."""
         ours, theirs = socket.socketpair()
         with theirs:
             child = subprocess.Popen(command, stdin=theirs, env={**os.environ, SOCKET: "stdin", **environment})
         return cls(ours, child)
 
     def open(self, extra=(), **question):
-        """Greets the model, opens it and gives it memory, with its first weights."""
+        """Performs the handshake, opens the model, shares memory with it and requests its initial weights."""
         self.can = self.ask("hello", protocol=[1, 1])["can"]
         self.opened = self.ask("open", **{"options": {}, "seed": 0, "threads": 1, **question})
         self.tensors = self.opened["tensors"]
@@ -100,11 +100,11 @@ class Binary:
         self.ask("batches", batches=batches, seed=seed, **rest)
 
     def train(self, model, batches, plan, vectors=None):
-        """A local run, asking for one gradient after another."""
+        """Takes the local steps of a round, requesting one gradient at a time."""
         self.announce(*batches)
         self.weights.copy_(model)
         given = {name: [vector] for name, vector in (vectors or {}).items()}
-        walk = Walk([model[: self.trained].clone()], plan, given)
+        walk = LocalSteps([model[: self.trained].clone()], plan, given)
         for number in range(len(batches)):
 
             def gradient(again, batch=number):
@@ -128,7 +128,7 @@ class Binary:
         while len(data) < length:
             try:
                 part = self.line.recv(length - len(data))
-            except ConnectionResetError:  # It died before it read a question.
+            except ConnectionResetError:  # The process died before it read a request.
                 part = b""
             if not part:
                 raise EOFError("the process of the model is gone")
@@ -137,7 +137,7 @@ class Binary:
 
 
 def train(binary):
-    """Trains until Python is gone."""
+    """Trains until the Python script disconnects."""
     binary.open()
     print("joined", flush=True)
     while True:
@@ -145,7 +145,7 @@ def train(binary):
 
 
 def fail_to_train(binary):
-    """Opens five rounds, as a coordinator does that nobody tells of the errors."""
+    """Starts five rounds and ignores their errors."""
     binary.open()
     for number in range(5):
         binary.announce([0, 1])
@@ -156,7 +156,7 @@ def fail_to_train(binary):
 
 
 def fit_twice(binary):
-    """Two rounds for a loop of one's own."""
+    """Requests two rounds from a custom training loop."""
     binary.open()
     for number in range(2):
         print(binary.ask("fit", round=number, lr=0.1), flush=True)

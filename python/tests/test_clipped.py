@@ -1,4 +1,4 @@
-"""Gradients of single examples."""
+"""Clipped per-record gradients for DP-SGD."""
 
 import pytest
 import torch
@@ -6,16 +6,16 @@ from torch import nn
 
 from models import IMAGES, ROWS, Tied, lenet, loss, normed
 from standin import Binary, Refused
-from starling.torch import Torch, clipped
+from starling.torch import Torch, clipping
 
 
 def branching(model, batch):
-    """Looks at a value, which `vmap` cannot."""
+    """Branches on a tensor's value, which plain `vmap` cannot do."""
     return loss(model, batch) * (1 if batch[0].sum().item() < 1e9 else 2)
 
 
 class Words(nn.Module):
-    """Embeddings whose gradients are sparse, which `vmap` does not know."""
+    """Embeddings with sparse gradients, which `vmap` does not support."""
 
     def __init__(self):
         super().__init__()
@@ -26,7 +26,7 @@ class Words(nn.Module):
 
 
 def sum_by_hand(binary, examples, clip):
-    """Single gradients, each given to `clip` as tensors by name."""
+    """Computes the reference sum: passes each record's gradient, as tensors by name, through `clip`."""
     want = torch.zeros(binary.trained)
     names, sizes = [name for name, *_ in binary.tensors], [torch.Size(shape).numel() for _, shape, _ in binary.tensors]
     for number in range(examples):
@@ -70,8 +70,8 @@ def test_clipped_gradients_are_those_of_single_examples(case):
 
 def test_large_models_take_their_examples_in_groups(monkeypatch):
     found = []
-    for most in (clipped.AT_ONCE_MAX, 3 * 110):
-        monkeypatch.setattr(clipped, "AT_ONCE_MAX", most)
+    for most in (clipping.AT_ONCE_MAX, 3 * 110):
+        monkeypatch.setattr(clipping, "AT_ONCE_MAX", most)
         binary = Binary.over(Torch(nn.Linear(10, 10), loss, ROWS)).open()
         binary.weights.fill_(0.1)
         binary.announce(list(range(8)))

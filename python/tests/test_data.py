@@ -16,7 +16,7 @@ import starling
 from models import ROWS, Drawn, indiscreet, linear, loss
 from standin import Binary, Refused
 from starling.torch import Torch
-from starling.torch.data import Batches, Collated, Loading, Reader, map_tensors
+from starling.torch.data import BatchDataset, Batches, BatchReader, LoaderSettings, map_tensors
 
 
 class Stream(IterableDataset):
@@ -34,7 +34,7 @@ REFUSED = {
     "has no shape yet": lambda: {"module": nn.LazyLinear(2)},
     "nothing to train": lambda: {"module": nn.Linear(2, 2).requires_grad_(False)},
     "complex parameters": lambda: {"module": nn.Linear(2, 2, dtype=torch.complex64)},
-    "`shuffle` is the run's": lambda: {"shuffle": True},
+    "`shuffle` is set by the run": lambda: {"shuffle": True},
     "unexpected keyword": lambda: {"loaders": 2},
 }
 
@@ -53,7 +53,7 @@ def test_augmentation_does_not_depend_on_the_number_of_loaders():
         model.bind({name: memoryview(bytearray(4 * model.weights.size)) for name in ("weights", "gradient")})
         model.initial(0)
         model.batches(None, [[9]] * 20, seed=1)
-        model.gradient(0)  # The rest of this epoch is not asked for.
+        model.gradient(0)  # The rest of this epoch is never requested.
         model.batches(None, [[0, 1, 2], [3, 4, 5], [6, 7, 8]], seed=5)
         losses = [model.gradient(batch) for batch in range(3)]
         found.append((losses, model.weights.gradients[0].clone()))
@@ -64,7 +64,7 @@ def test_augmentation_does_not_depend_on_the_number_of_loaders():
 
 
 class Where(torch.utils.data.Dataset):
-    """Its one example is the number of the process that reads it."""
+    """A data set whose only example is the ID of the process that reads it."""
 
     def __len__(self):
         return 1
@@ -74,7 +74,7 @@ class Where(torch.utils.data.Dataset):
 
 
 def test_a_loader_that_is_to_stay_does_as_long_as_its_data():
-    reader = Reader(Loading(list, {"num_workers": 1, "persistent_workers": True}))
+    reader = BatchReader(LoaderSettings(list, {"num_workers": 1, "persistent_workers": True}))
 
     def where(data):
         reader.announce(Batches(data, [[0]], 0))
@@ -103,7 +103,7 @@ def failing(error):
 @pytest.mark.parametrize("loaders", [0, 1])
 def test_errors_of_a_data_set_are_told_without_its_contents(loaders):
     for error, text in (
-        (KeyError("Jane Roe"), "a batch cannot be read: KeyError; the worker's own log says more"),
+        (KeyError("Jane Roe"), "a batch cannot be read: KeyError; see the worker's log for details"),
         (starling.Failure("the disk is not mounted"), "the disk is not mounted"),
     ):
         model = Torch(linear(), loss, failing(error), num_workers=loaders)
@@ -119,7 +119,7 @@ def test_a_thousand_clients_in_one_process():
     model = Torch(linear(), loss, lambda client: Drawn(20 + client % 30, 10))
     assert len(model.data(3, "train")) == 23
     binary = Binary.over(model).open()
-    with pytest.raises(Refused, match="function of a client's number"):
+    with pytest.raises(Refused, match="function of the client index"):
         binary.ask("labels")
     files = len(os.listdir("/proc/self/fd"))
     for client in range(1000):
@@ -165,5 +165,5 @@ def test_a_batch_may_be_made_of_dictionaries_and_named_tuples():
 def test_tensors_in_memory_are_batched_at_once_as_one_by_one():
     data = TensorDataset(torch.randn(9, 2), torch.arange(9))
     for whole, single in ((data, list(data)), (Subset(data, [8, 1, 2]), [data[i] for i in (8, 1, 2)])):
-        found, want = (Collated(examples, default_collate)[[2, 0], 1] for examples in (whole, single))
+        found, want = (BatchDataset(examples, default_collate)[[2, 0], 1] for examples in (whole, single))
         assert type(found) is type(want) and all(map(torch.equal, found, want))

@@ -1,4 +1,4 @@
-"""The examples as a newcomer runs them, and what of a pretrained model travels."""
+"""Runs the introductory examples, and checks which tensors of a pretrained model are uploaded."""
 
 import re
 import runpy
@@ -21,7 +21,7 @@ def base(monkeypatch):
 
 
 def last_metrics(capsys):
-    """The numbers of the last line that was printed."""
+    """Parses the metrics from the last line of output."""
     line = capsys.readouterr().out.splitlines()[-1].rpartition(":")[2]
     return {name: float(value) for name, value in (metric.split() for metric in line.split(","))}
 

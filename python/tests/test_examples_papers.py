@@ -1,4 +1,4 @@
-"""The worked examples: each beats its baselines, which it checks itself, and one trains in a real federation, too."""
+"""Runs the worked examples, which assert that they beat their baselines. One also trains in a real federation."""
 
 import ast
 import json
@@ -11,9 +11,9 @@ import pytest
 from federation import PATIENCE, Federation, Processes
 from test_examples import EXAMPLES
 
-# Those that compare several models; the others are files that they share, and examples of the package itself.
+# The examples that reproduce a paper are those with a run file.
 PAPERS = sorted(run.stem for run in EXAMPLES.glob("*.toml"))
-# Those whose sites `--site` starts, the quickest first. The workers of a prompt are the program's own.
+# The examples that support `--site`, fastest first. `black_box` uses the binary's built-in workers instead.
 SERVED = ["recommend", *(name for name in PAPERS if name not in ("recommend", "black_box"))]
 # Runs a script, and prints the last line of metrics of each of its simulations.
 WITH_METRICS = """
@@ -44,7 +44,7 @@ def test_a_paper_beats_its_baselines(name, program, tmp_path):
 @pytest.mark.parametrize("name", PAPERS)
 def test_an_example_says_what_it_is_and_the_manual_shows_it(name):
     header = ast.get_docstring(ast.parse(example(name).read_text()))
-    assert all(f"\n{part}: " in header for part in ("Paper", "Data", "Who needs it"))
+    assert all(f"\n{part}: " in header for part in ("Paper", "Data", "Use case"))
     manual = EXAMPLES.parents[1] / "docs"
     page = (manual / "examples.md").read_text()
     assert f"(../python/examples/{name}.py)" in page
@@ -54,7 +54,7 @@ def test_an_example_says_what_it_is_and_the_manual_shows_it(name):
 
 @pytest.mark.parametrize("name", SERVED if os.getenv("STARLING_ALL_EXAMPLES") == "1" else SERVED[:1])
 def test_sites_train_in_a_federation_as_in_the_simulation(name, program, tmp_path):
-    """One script and one run file give the model that passes the check. `STARLING_ALL_EXAMPLES=1` does it for all."""
+    """A real federation reproduces the simulated model. `STARLING_ALL_EXAMPLES=1` checks every example."""
     script = example(name)
     spec = script.with_suffix(".toml").read_text()
     sites = int(re.search(r"min_workers = (\d+)", spec)[1])

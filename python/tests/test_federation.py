@@ -1,4 +1,4 @@
-"""Federations of real processes: a coordinator, and scripts that bring a model of their own."""
+"""Federations of real processes: a coordinator and scripts with custom models."""
 
 import json
 import os
@@ -19,15 +19,15 @@ from starling.torch import load, save
 from test_examples import EXAMPLES
 
 SCRIPT = (Path(__file__).parent / "client.py").read_text()
-# With processes that nothing ends but the script, or its end.
+# Persistent loader processes, which only stop if the script stops them or exits.
 LOADERS = changed(SCRIPT, "measure)\n", "measure, num_workers=2, persistent_workers=True)\n")
 JOINS = "starling.work(model, name=sys.argv[1], coordinator=sys.argv[2], state_dir=sys.argv[1], until_done=True)"
-# Script of a service, whose daemon knows the rest; the run's seed makes the module.
+# A script that a worker daemon starts. The daemon has the settings, and the run's seed initialises the module.
 SERVICE = changed(changed(SCRIPT, JOINS, "starling.work(model)"), "net = nn", "net = lambda options: nn")
 
 
 def network():
-    """The module of the script."""
+    """Returns the same module as the script builds."""
     return nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 2))
 
 
@@ -95,7 +95,7 @@ def test_an_example_learns_in_a_federation(name, run, metric, low, high, federat
 
 
 def test_a_script_that_stands_still_costs_rounds_and_not_the_run(federation):
-    """As a swapped machine, or somebody's debugger."""
+    """Simulates a machine that is swapping, or a script that is paused in a debugger."""
     for k in range(2):
         federation.work(f"site-{k}", SCRIPT)
     run = changed(run_file(rounds=1000, lr=0.1), "min_workers = 2", "min_workers = 2, deadline_s = 2")
@@ -114,7 +114,7 @@ def test_a_script_that_stands_still_costs_rounds_and_not_the_run(federation):
     wait_until(lambda: participants() == 2, "another round of both")
 
 
-# The script or the program, the signal, and what the script ends with.
+# The process that gets the signal, the signal, and the script's expected exit code.
 ENDS = {
     "Ctrl-C": ("script", signal.SIGINT, 0),
     "a killed script": ("script", signal.SIGKILL, -signal.SIGKILL),
@@ -156,7 +156,7 @@ def half(k):
 
 @pytest.fixture(scope="module")
 def services(program, tmp_path_factory):
-    """The scripts start their workers. A worker that starts its script restarts it, and PyTorch, for every run."""
+    """The scripts start their workers, because a worker daemon would restart the script and PyTorch for every run."""
     with Federation(tmp_path_factory.mktemp("services"), program) as federation:
         for k in range(2):
             name = f"worker-{k + 1}"
@@ -168,7 +168,7 @@ def services(program, tmp_path_factory):
 
 @pytest.fixture
 def fleet(services):
-    """Two workers that stay from run to run."""
+    """Two workers that are reused between runs."""
     yield services
     services.show_logs()
 
@@ -178,12 +178,12 @@ def fleet(services):
     [
         ("async = { kind = 'fedbuff', buffer_size = 2 }", 4 * 354),
         ("combiner = { kind = 'median' }", 4 * 354),
-        ("compression = { kind = 'int8' }", 4 * (89 + 2)),  # Four numbers in a word, and two scales.
+        ("compression = { kind = 'int8' }", 4 * (89 + 2)),  # Four values per word, plus two scales.
         ("personal = { tensors = ['2.*'] }", 4 * 288),
     ],
 )
 def test_a_run_of_each_kind_learns(section, update, fleet):
-    """`update`: bytes that a worker sends in a round."""
+    """`update` is the number of bytes that a worker uploads per round."""
     run = changed(run_file(rounds=3, lr=0.5), "evaluation = { federated = true }", section)
     measured = fleet.train(run)[1]
     assert measured["participants"] == 2 and measured["train_loss"] < 0.25
@@ -264,7 +264,7 @@ def test_what_an_exception_quotes_stays_with_its_worker(federation):
         federation.serve(name, changed(SERVICE, *fault), f"share = {{ index = {k}, of = 3 }}")
     run = run_file(rounds=1, lr=0.1, workers=3)
     pages = ["", "workers", "runs.json", "workers.json", "metrics"]
-    # Labels are read for a division of the data, too.
+    # Labels are also read when the data is partitioned.
     for division in ("", "data = { name = 'points', partition = { kind = 'iid' } }\n"):
         name, measured = federation.train(run + division)
         assert measured["participants"] == 1

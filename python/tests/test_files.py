@@ -1,4 +1,4 @@
-"""Weights in safetensors files, against the library of that name."""
+"""Tests the safetensors reader and writer against the `safetensors` library."""
 
 import json
 
@@ -73,7 +73,7 @@ def test_half_precision_is_saved_in_single_precision(tmp_path):
 SAVED = {"inner.weight": (10, 10), "inner.bias": (10,), "outer.bias": (10,)}
 MISFITS = {
     "tensor `inner.bias` is missing": {"inner.weight": (10, 10), "outer.bias": (10,)},
-    "tensor `head` is not one of this model": {**SAVED, "head": (1,)},
+    "tensor `head` does not exist in this model": {**SAVED, "head": (1,)},
     r"tensor `inner.weight` is \[12, 10\], but \[10, 10\] in this model": {**SAVED, "inner.weight": (12, 10)},
 }
 
@@ -90,7 +90,9 @@ def test_a_file_of_another_model_changes_nothing_and_names_the_tensor(tmp_path, 
 
 def test_adapters_of_another_base_are_refused(tmp_path):
     save(Tied(), tmp_path / "adapters.safetensors")
-    with pytest.raises(ValueError, match=r"the frozen tensor `frozen.\w+` had other values; load the same base"):
+    with pytest.raises(
+        ValueError, match=r"the frozen tensor `frozen.\w+` differs from the saved one; load the same base"
+    ):
         load(Tied(), tmp_path / "adapters.safetensors")
 
 
@@ -114,7 +116,7 @@ def test_equal_weights_are_equal_bytes_that_the_library_reads():
 DAMAGED = {
     "no header": lambda content: b"",
     "should have 9999": lambda content: (9999).to_bytes(8, "little") + content[8:],
-    "lies at 0 to 24 of 23 bytes": lambda content: content[:-1],
+    "has invalid offsets 0 to 24 in 23 bytes": lambda content: content[:-1],
     "is F99, expected one of": lambda content: content.replace(b"F32", b"F99"),
 }
 

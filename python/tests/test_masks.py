@@ -1,4 +1,4 @@
-"""Learned N:M masks: exact probabilities, what they leave of a network, and that they are learned."""
+"""Learned N:M masks: exact probabilities, the pruned network, and training."""
 
 import itertools
 import math
@@ -11,7 +11,7 @@ from torch import nn
 from models import loss
 from standin import Binary
 from starling.torch import Masked, Torch, load, mask_loss, save
-from starling.torch.masks import log_chance
+from starling.torch.masks import log_prob
 
 
 def network():
@@ -38,7 +38,7 @@ TWO_OF_FOUR = {
 @pytest.mark.parametrize("places", TWO_OF_FOUR)
 def test_two_of_four_have_the_probability_and_the_gradient_of_the_paper(places):
     logits = torch.tensor([1.0, 0.5, -0.3, 0.2], dtype=torch.float64, requires_grad=True)
-    found = log_chance(logits, mask_of(places, 4), 2)
+    found = log_prob(logits, mask_of(places, 4), 2)
     found.backward()
     chance, gradient = TWO_OF_FOUR[places]
     assert found.exp().item() == pytest.approx(chance, abs=1e-12)
@@ -54,7 +54,7 @@ def test_probabilities_are_those_of_all_orders_of_drawing(keep, of):
             math.prod(p[k] / (1 - sum(p[j] for j in order[:at])) for at, k in enumerate(order))
             for order in itertools.permutations(places)
         )
-        found = log_chance(logits, mask_of(places, of), keep).exp().item()
+        found = log_prob(logits, mask_of(places, of), keep).exp().item()
         assert found == pytest.approx(by_orders, rel=1e-9)
         total += found
     assert total == pytest.approx(1)
@@ -62,7 +62,7 @@ def test_probabilities_are_those_of_all_orders_of_drawing(keep, of):
 
 def test_a_sure_choice_has_finite_gradients():
     logits = torch.tensor([200.0, 100.0, 0.0, 0.0], requires_grad=True)
-    log_chance(logits, torch.tensor([0.0, 0.0, 1.0, 1.0]), 2).backward()
+    log_prob(logits, torch.tensor([0.0, 0.0, 1.0, 1.0]), 2).backward()
     assert logits.grad.isfinite().all()
 
 
@@ -71,7 +71,7 @@ def test_masks_are_drawn_as_often_as_their_probability_says():
     with torch.no_grad():
         masked.logits[0].copy_(torch.tensor([1.0, 0.5, -0.3, 0.2]).expand_as(masked.logits[0]))
     torch.manual_seed(0)
-    (drawn,) = masked.draw()
+    (drawn,) = masked.sample()
     assert (drawn.sum(-1) == 2).all()
     for (i, j), (chance, _) in TWO_OF_FOUR.items():
         share = (drawn[..., i] * drawn[..., j]).mean().item()
@@ -96,7 +96,7 @@ def test_sparse_kernels_take_what_is_left():
     pruned = masked.pruned()
     for layer in (pruned[0], pruned[2]):
         assert ((layer.weight.unflatten(1, (-1, 4)) != 0).sum(-1) == 2).all()
-        # The layout by which a GPU's kernels read the weights; it has room for 2 of 4.
+        # The compressed layout that GPU kernels read, which can only represent 2:4 sparsity.
         weight = layer.weight.detach().half()
         kept, places = conversions.sparse_semi_structured_from_dense_cutlass(weight)
         assert kept.shape == (weight.shape[0], weight.shape[1] // 2)
@@ -121,7 +121,7 @@ def test_only_logits_and_the_usual_cost_travel(tmp_path):
 
 
 def test_a_mask_is_learned_by_which_a_smaller_weight_stays():
-    """The largest weights of each group read what is always 0; the others read the input."""
+    """The largest weights of each group multiply inputs that are always 0, so magnitude pruning is wrong."""
     base = nn.Linear(4, 1, bias=False)
     with torch.no_grad():
         base.weight.copy_(torch.tensor([[2.0, 3.0, 1.0, 1.0]]))
@@ -144,14 +144,14 @@ def test_a_mask_is_learned_by_which_a_smaller_weight_stays():
 @pytest.mark.parametrize(
     ("module", "arguments", "text"),
     [
-        (nn.Linear(4, 4), {"keep": 4}, "4 of 4 weights cannot stay"),
-        (nn.Linear(4, 4), {"keep": 0}, "0 of 4 weights cannot stay"),
-        (nn.Linear(6, 4), {}, "has 6 inputs, which are no whole groups of 4"),
+        (nn.Linear(4, 4), {"keep": 4}, "cannot keep 4 of 4 weights"),
+        (nn.Linear(4, 4), {"keep": 0}, "cannot keep 0 of 4 weights"),
+        (nn.Linear(6, 4), {}, "has 6 inputs, which is not a multiple of 4"),
         (nn.ReLU(), {}, "there is nothing to mask"),
         (
             nn.Sequential(nn.Linear(4, 4), nn.ReLU()),
             {"layers": ["1"]},
-            "`1` is no `nn.Linear` of the network; it has 0",
+            "`1` is not an `nn.Linear` of the network; it has 0",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""Metrics: sums, weights, and what is applied to their ratio."""
+"""Metrics: sums, counts, and transforms of their ratio."""
 
 import random
 
@@ -33,7 +33,9 @@ def test_the_loss_is_measured_anyway():
     def hits(model, batch):
         return {"accuracy": measure(model, batch)["accuracy"]}
 
-    found = [means(Torch(linear(), loss, ROWS, measure=how)._measured(None, "train")) for how in (measure, hits, None)]
+    found = [
+        means(Torch(linear(), loss, ROWS, measure=how)._evaluate_module(None, "train")) for how in (measure, hits, None)
+    ]
     assert list(found[1]) == ["accuracy", "loss"] and list(found[2]) == ["loss"]
     assert found[0]["loss"] == pytest.approx(found[1]["loss"], rel=1e-5) == pytest.approx(found[2]["loss"], rel=1e-5)
 
@@ -52,7 +54,7 @@ def test_a_root_and_an_exponential_are_left_to_the_end():
 
 
 WRONG = {
-    "no pair for `mae`": {"mae": 3.0},
+    "did not return a pair for `mae`": {"mae": 3.0},
     "third element of `mae` is 'log'": {"mae": (3.0, 1, "log")},
 }
 
@@ -82,7 +84,7 @@ def test_an_evaluation_leaves_mode_and_generators_as_they_were():
     for is_measured in (False, True):
         torch.manual_seed(1), random.seed(1), np.random.seed(1)
         if is_measured:
-            model._measured(None, "train")
+            model._evaluate_module(None, "train")
         draws.append((float(torch.rand(())), random.random(), np.random.random()))
     assert draws[0] == draws[1]
     assert [part.training for part in net.modules()] == [True, True, False]

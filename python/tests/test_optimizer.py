@@ -1,4 +1,4 @@
-"""Local runs by an optimiser or a loop of one's own."""
+"""Local training with a custom optimiser or a custom loop."""
 
 import pytest
 import torch
@@ -37,7 +37,7 @@ def test_an_optimiser_keeps_its_moments_and_takes_the_rate_of_the_run():
     binary = Binary.over(Torch(linear(), loss, ROWS, ROWS, measure, optimizer=adamw)).open()
     assert binary.can == ["batches", "fit", "evaluate"]
     torch.testing.assert_close(fit(binary, [0.01, 0.002]), plain(linear(), [0.01, 0.002]), atol=1e-7, rtol=0)
-    with pytest.raises(Refused, match="by an optimiser of its own"):
+    with pytest.raises(Refused, match="uses a custom optimiser"):
         binary.ask("gradient", batch=0)
     binary.close()
 

@@ -1,4 +1,4 @@
-"""What a simulation measured, and pictures of it."""
+"""Reading and plotting the metrics of a simulation."""
 
 import json
 import xml.etree.ElementTree as ElementTree

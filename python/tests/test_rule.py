@@ -1,6 +1,6 @@
-"""Rules as formulas: what they become, what the same methods compute with arrays, and what is refused.
+"""Custom rules: their compiled formulas, eager evaluation with arrays, and error messages.
 
-`python tests/test_rule.py` writes the files that the tests in Rust read.
+`python tests/test_rule.py` regenerates the fixtures that the Rust tests read.
 """
 
 import json
@@ -19,18 +19,18 @@ from starling.rule import (
     Plan,
     Rule,
     RuleError,
+    compile_peer_rule,
+    compile_rule,
     dot,
     maximum,
     minimum,
     norm,
-    peer_program,
-    program,
     sign,
     sqrt,
     where,
 )
 from starling.rule.__main__ import load
-from starling.rule.beside import serve
+from starling.rule.server_process import serve
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "python/examples/rules.py"
@@ -40,7 +40,7 @@ PATHS = ROOT / "crates/algorithms/tests/fixtures/own_arrays.json"
 
 
 class ScaffoldAsWritten(Rule):
-    """SCAFFOLD whose client state is not computed from what is sent: right only while nothing is lost on the way."""
+    """SCAFFOLD whose client state is not derived from the upload. It is only correct with lossless uploads."""
 
     weighting = "uniform"
 
@@ -56,7 +56,7 @@ class ScaffoldAsWritten(Rule):
 
 
 class Everything(Rule):
-    """Every operation once."""
+    """Uses every operation once."""
 
     high, low = 2.0, -0.25
     begin = {"v": 1e-6}  # noqa: RUF012
@@ -74,11 +74,11 @@ class Everything(Rule):
 def programs():
     names = ["Momentum", "Scaffold", "Leash", "SparseMoves", "LocalAdam"]
     rules = [load(f"{EXAMPLES}:{name}") for name in names] + [ScaffoldAsWritten(), Everything()]
-    return {type(rule).__name__: program(rule) for rule in rules}
+    return {type(rule).__name__: compile_rule(rule) for rule in rules}
 
 
 class Adapting(PeerRule):
-    """Mixes first and trains then, and remembers how far it went."""
+    """Mixes before it trains, and stores its last update."""
 
     keep = 0.5
 
@@ -89,7 +89,7 @@ class Adapting(PeerRule):
 
 
 class Combining(PeerRule):
-    """Moves when it has heard the others' gradients."""
+    """Mixes the gradients before it updates the model."""
 
     def round(self, own, do):
         return {"x": do.mix(own.x) - do.lr * do.mix(do.gradient(own.x))}
@@ -97,7 +97,7 @@ class Combining(PeerRule):
 
 def peer_programs():
     rules = [PeerRule(), Adapting(), *(load(f"{EXAMPLES}:{name}") for name in ("Tracking", "Halfway"))]
-    return {type(rule).__name__: peer_program(rule) for rule in rules}
+    return {type(rule).__name__: compile_peer_rule(rule) for rule in rules}
 
 
 def written(made):
@@ -121,14 +121,14 @@ def test_the_same_methods_compute_with_arrays():
 
 
 class Zeros(SimpleNamespace):
-    """Vectors by name; one that nobody has set is 0."""
+    """Vectors by name. Unset vectors are 0."""
 
     def __getattr__(self, name):
         return 0.0
 
 
 def path_with_arrays(rule):
-    """The model after each round on the golden problem: five plain steps of 0.1, by the rule's methods themselves."""
+    """Evaluates a rule eagerly on the golden problem (five SGD steps, lr 0.1), and returns each round's model."""
     problem = json.loads(PATHS.with_name("golden.json").read_text())["problem"]
     a, b, sizes = (np.array(problem[key]) for key in ("A", "B", "sizes"))
     server, states, path = Zeros(w=np.array(problem["w0"])), [Zeros() for _ in sizes], []
@@ -209,7 +209,7 @@ MISTAKES = {
     "`shift` of the plan must be a vector": {"plan": lambda self, got, own: Plan(shift=3)},
     "`folds` gives `x`": {"folds": lambda self, up, run: {"x": up.delta * 2}},
     "powers are for numbers": {"apply": lambda self, server, mean, round: {"w": server.w**0.5 + mean.delta}},
-    "operations act on all of them": {"apply": lambda self, server, mean, round: {"w": sum(mean.delta)}},
+    "use operations on the whole vector": {"apply": lambda self, server, mean, round: {"w": sum(mean.delta)}},
     "`weighting` is 'size'": {"weighting": "size"},
     "must return two dictionaries": {"finish": lambda self, run, got, own: {"delta": run.delta}},
     "`begin` has `v`, which `apply` does not return": {"begin": {"v": 1.0}},
@@ -225,32 +225,32 @@ MISTAKES = {
 
 
 def test_helpers_have_any_name_beside_the_method_that_theirs_is_like():
-    program(rule(finish=lambda self, run, got, own: ({"delta": run.delta}, {}), finished=lambda self: 1, _plan=id))
+    compile_rule(rule(finish=lambda self, run, got, own: ({"delta": run.delta}, {}), finished=lambda self: 1, _plan=id))
 
 
 @pytest.mark.parametrize("text", MISTAKES)
 def test_mistakes_are_said_before_a_run(text):
     with pytest.raises(RuleError) as error:
-        program(rule(**MISTAKES[text]))
+        compile_rule(rule(**MISTAKES[text]))
     assert text in str(error.value)
 
 
 def test_functions_of_numpy_are_refused_by_name():
     np = pytest.importorskip("numpy")
     with pytest.raises(RuleError, match="use those of starling"):
-        program(rule(apply=lambda self, server, mean, round: {"w": server.w + np.sqrt(mean.delta)}))
+        compile_rule(rule(apply=lambda self, server, mean, round: {"w": server.w + np.sqrt(mean.delta)}))
 
 
 @pytest.mark.parametrize(
     ("text", "name", "want"),
     [
-        ("from starling.rule import Rule\nclass A(Rule): pass\n", "B", "there is no rule `B`, only A"),
+        ("from starling.rule import Rule\nclass A(Rule): pass\n", "B", "there is no rule `B`; the file defines A"),
         ("import nonsense\n", "A", "line 1: ModuleNotFoundError"),
         (
             "from starling.rule import Rule\nclass A(Rule):\n    def apply(self, server, mean, round):\n"
             "        return {'w': server.w + mean.delta if mean.delta else 0}\n",
             "A",
-            "line 4: `if` asks",
+            "line 4: `if` depends",
         ),
     ],
 )
@@ -273,7 +273,7 @@ class Live(Rule):
 
 
 class Questions:
-    """The end of a line at which somebody asks."""
+    """A mock connection that delivers the given requests and records the responses."""
 
     def __init__(self, *questions):
         self.questions, self.answers = [*questions, None], []
@@ -285,11 +285,11 @@ def test_a_server_step_is_computed_by_the_text_that_a_run_was_made_with(tmp_path
     for text in (LIVE, LIVE.replace("+", "-")):
         (tmp_path / "idea.py").write_text(text)
         rule = load(f"{tmp_path / 'idea.py'}:Live")
-        made.append(program(rule)["code"])
+        made.append(compile_rule(rule)["code"])
     assert made[0] != made[1]
     line = Questions({"ask": "apply", "code": made[0]})
     serve(rule, line)
-    assert "another text of `Live`" in line.answers[0]["error"]["text"]
+    assert "another version of `Live`" in line.answers[0]["error"]["text"]
 
 
 PEER_MISTAKES = {
@@ -305,11 +305,11 @@ PEER_MISTAKES = {
 @pytest.mark.parametrize("text", PEER_MISTAKES)
 def test_mistakes_in_rules_for_peers_are_said_before_a_run(text):
     with pytest.raises(RuleError, match=text):
-        peer_program(type("Mine", (PeerRule,), {"round": PEER_MISTAKES[text]})())
+        compile_peer_rule(type("Mine", (PeerRule,), {"round": PEER_MISTAKES[text]})())
 
 
 def computed(formulas, given, places):
-    """What a peer computes: the results at these places."""
+    """Evaluates compiled formulas as a peer does, and returns the results at the given indices."""
     arithmetic = {"add": operator.add, "sub": operator.sub, "mul": operator.mul}
     values = []
     for op, *operands in formulas["nodes"]:
@@ -341,7 +341,7 @@ def test_single_peers_do_what_a_round_says_for_all_at_once(name):
     own = SimpleNamespace(x=np.zeros((4, 3)), way=np.zeros((4, 3)))
     vars(own).update(rule.begin(own, do))
 
-    made = peer_program(rule)
+    made = compile_peer_rule(rule)
     mixed, kept, step = {"mixed.x": np.zeros((4, 3))}, {}, made["first"]
     always = {"zeros": np.zeros((4, 3))} | {f"key.{key}": value for key, value in made["keys"].items()}
     for do.lr, before in zip(rates, [None, *rates], strict=False):

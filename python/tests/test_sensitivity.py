@@ -16,7 +16,7 @@ from torch.utils.data import default_collate
 from models import loss
 from standin import Binary, Refused
 from starling import Model, Tensor
-from starling.torch import Torch, clipped
+from starling.torch import Torch, clipping
 
 # Small enough to clip every gradient, so that each record contributes exactly this much.
 CLIP = 1e-3
@@ -216,7 +216,7 @@ def test_the_public_seed_of_an_older_binary_is_mixed_with_a_secret(monkeypatch):
     binary = Binary.over(Torch(mlp(nn.Dropout()), loss, rows())).open()
     sums = []
     for secret in (b"one", b"one", b"two"):
-        monkeypatch.setattr("starling.torch.steps.PROCESS_SECRET", secret)
+        monkeypatch.setattr("starling.torch.torch_model.PROCESS_SECRET", secret)
         binary.announce([0, 1, 2])
         binary.ask("clipped_gradient", batch=0, norm=CLIP)
         sums.append(binary.gradient.clone())
@@ -371,7 +371,7 @@ def test_rounding_never_exceeds_the_clip_norm(length):
     draw = torch.Generator().manual_seed(length)
     for gradient in (torch.randn(1, length, generator=draw), torch.full((1, length), 0.1)):
         total = torch.zeros(length)
-        clipped.Clipper(["w"], [total], CLIP, by_layer=False).add([gradient], torch.zeros(1))
+        clipping.Clipper(["w"], [total], CLIP, by_layer=False).add([gradient], torch.zeros(1))
         assert CLIP * (1 - 1e-5) < total.double().norm() <= CLIP
 
 

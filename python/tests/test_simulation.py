@@ -1,4 +1,4 @@
-"""Simulations by the real program, whose clients have a model of somebody's own."""
+"""Simulations of custom models with the real binary."""
 
 import json
 import sys
@@ -20,7 +20,7 @@ def processes(program, tmp_path):
 
 
 def simulate(processes, script, run, *flags, out="out"):
-    """Summary of a simulation, and what was measured in each round."""
+    """Runs a simulation and returns its summary and per-round metrics."""
     (processes.folder / "client.py").write_text(changed(script, JOINS, SERVES))
     (processes.folder / "run.toml").write_text(run)
     model = f"--model={sys.executable} client.py"
@@ -52,7 +52,7 @@ def test_a_built_in_model_needs_no_python(processes):
 
 
 def test_a_script_sweeps_and_reads_what_was_measured(processes):
-    """The same process answers for all points, one after the other, also if they may run side by side."""
+    """One process serves all trials sequentially, even if the sweep allows parallel trials."""
     calls = """
     first = starling.simulate(model, 'run.toml', clients=4, out='first', quiet=True)
     swept = starling.simulate(model, 'run.toml', clients=4, out='sweep', seeds='0..3', parallel=3, quiet=True)

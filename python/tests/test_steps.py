@@ -1,4 +1,4 @@
-"""Steps of `Torch`, asked for over the line, against plain PyTorch."""
+"""Compares the steps of `Torch`, requested through the protocol, with plain PyTorch."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ VECTORS = ["shift", "probe", "dual", "anchor", "second", "global"]
 
 
 def plain(net, data, lr=0.1):
-    """The same training without any of this."""
+    """Runs the same training in plain PyTorch."""
     optimizer = torch.optim.SGD(net.parameters(), lr=lr)
     for number, batch in enumerate(BATCHES):
         torch.manual_seed(1 + number)
@@ -92,7 +92,7 @@ def test_any_announced_batch_can_be_asked_for():
     binary.announce([0, 1], [2, 3], [4, 5])
     in_order = [binary.ask("gradient", batch=k)["loss"] for k in range(3)]
     assert [binary.ask("gradient", batch=k)["loss"] for k in (1, 0, 2)] == [in_order[1], in_order[0], in_order[2]]
-    with pytest.raises(Refused, match="batch 3 was asked for; 3 were announced"):
+    with pytest.raises(Refused, match="batch 3 was requested, but only 3 were announced"):
         binary.ask("gradient", batch=3)
     binary.close()
 
@@ -164,7 +164,7 @@ def test_a_module_is_made_for_each_run_of_its_options_and_seed():
 
 def test_options_for_a_module_that_is_made_already_are_refused():
     binary = Binary.over(Torch(linear(), loss, ROWS))
-    with pytest.raises(Refused, match="classes, but this worker's module is made already") as refused:
+    with pytest.raises(Refused, match="classes, but this worker's module is already built") as refused:
         binary.ask("open", options={"classes": 12})
     assert refused.value.args[0] == "unsupported"
     binary.close()

@@ -1,4 +1,4 @@
-"""Built-in models on files as people have them: three sites' tables in a real federation, and a text."""
+"""Built-in models on realistic files: three sites' tables in a real federation, and a text file."""
 
 import csv
 import io
@@ -18,7 +18,7 @@ evaluation = { federated = true, details = true, every = 10 }
 
 
 def write_tables(folder):
-    """Excel with decimal commas, `to_csv()`, R with another order of columns and no malignant case; all; new rows."""
+    """Writes site tables in Excel, pandas and R styles (the last with no malignant case), all rows, and new rows."""
     cancer = load_breast_cancer()
     names = [*cancer.feature_names, "diagnosis"]
     rows = [[*map(str, x), cancer.target_names[y]] for x, y in zip(cancer.data, cancer.target, strict=True)]
@@ -41,7 +41,7 @@ def write_tables(folder):
 
 @pytest.fixture
 def trained(program, tmp_path):
-    """A federation of three sites, of which the second lets its scores be shown, and its finished run."""
+    """A finished run on three sites. The second site allows its metrics to be shown."""
     write_tables(tmp_path)
     with Federation(tmp_path, program) as federation:
         for site in range(3):

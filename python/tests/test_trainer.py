@@ -1,4 +1,4 @@
-"""A trainer of Hugging Face in the body of a federation's loop."""
+"""A Hugging Face `Trainer` inside a federated training loop."""
 
 import torch
 import torch.nn.functional as F
@@ -45,7 +45,7 @@ def plain():
 
 
 def trained(folder, net, **keywords):
-    """A trainer, and the weights that it made in three rounds."""
+    """Returns a trainer and the weights that it produced in three rounds."""
     arguments = TrainingArguments(
         str(folder), max_steps=STEPS, per_device_train_batch_size=8, save_strategy="no", report_to=[], use_cpu=True
     )

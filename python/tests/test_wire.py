@@ -1,4 +1,4 @@
-"""Questions and answers, with a model that has nothing to do with PyTorch."""
+"""Tests the model protocol with a model that does not use PyTorch."""
 
 import json
 import struct
@@ -10,7 +10,7 @@ from standin import Binary, Refused
 
 
 class Mean(starling.Model):
-    """The mean of numbers, by squared distance: a model in plain Python."""
+    """A model in plain Python that learns the mean of some numbers by least squares."""
 
     def __init__(self, numbers=(1.0, 2.0, 6.0)):
         self.numbers, self.opened = numbers, None
@@ -70,7 +70,10 @@ def test_a_question_may_have_the_fields_of_an_older_binary():
 
 def test_what_nobody_knows_is_unsupported():
     binary = Binary.over(Mean())
-    assert refusal(binary, "dream") == ("unsupported", "this version of the library does not know the question `dream`")
+    assert refusal(binary, "dream") == (
+        "unsupported",
+        "this version of the Python package does not support the request `dream`",
+    )
     assert refusal(binary, "labels")[0] == "unsupported"
     assert refusal(binary, "run", plan={}, vectors=[], steps=1)[0] == "unsupported"
     assert refusal(binary, "evaluate", split="held_out")[0] == "unsupported"
@@ -80,7 +83,7 @@ def test_what_nobody_knows_is_unsupported():
 def test_another_version_is_told():
     binary = Binary.over(Mean())
     assert binary.ask("hello", protocol=[0, 2])["protocol"] == 1
-    text = "the package speaks protocol 1, the binary 2 to 3; install equal versions of both"
+    text = "the package uses protocol 1, the binary 2 to 3; install equal versions of both"
     assert refusal(binary, "hello", protocol=[2, 3]) == ("protocol", text)
     binary.close()
 
@@ -88,8 +91,8 @@ def test_another_version_is_told():
 def test_what_an_exception_says_stays_at_home(capfd):
     binary = Binary.over(Mean(numbers=["Jane Roe"])).open()
     binary.announce([0])
-    assert refusal(binary, "gradient", batch=0) == ("training", "TypeError; the worker's own log says more")
-    assert refusal(binary, "batches", batches=[[7]], seed=1) == ("data", "IndexError; the worker's own log says more")
+    assert refusal(binary, "gradient", batch=0) == ("training", "TypeError; see the worker's log for details")
+    assert refusal(binary, "batches", batches=[[7]], seed=1) == ("data", "IndexError; see the worker's log for details")
     assert refusal(binary, "initial", seed="Jane Roe")[0] == "model"
     assert "Traceback" in capfd.readouterr().err
     assert binary.ask("examples") == {"train": 1, "test": 0}, "and it lives on"
@@ -119,15 +122,18 @@ def test_three_rounds_without_a_step_end_a_script_but_not_a_service():
 def test_a_frame_is_a_length_and_an_object():
     binary = Binary.over(Mean())
     body = json.dumps({"ask": "examples"}).encode()
-    for byte in struct.pack("<I", len(body)) + body:  # However it is cut.
+    for byte in struct.pack("<I", len(body)) + body:  # A frame may arrive in pieces of any size.
         binary.line.send(bytes([byte]))
     assert binary.answer() == {"train": 3, "test": 0}
-    binary.send("cancel")  # Came after the answer.
+    binary.send("cancel")  # Arrives after the response.
     assert binary.ask("examples") == {"train": 3, "test": 0}
     binary.close()
 
 
 def test_memory_without_a_descriptor_is_refused():
     binary = Binary.over(Mean())
-    assert refusal(binary, "memory", bytes=8, parts={}) == ("protocol", "no descriptor came with the memory")
+    assert refusal(binary, "memory", bytes=8, parts={}) == (
+        "protocol",
+        "the `memory` request carried no file descriptor",
+    )
     binary.close()

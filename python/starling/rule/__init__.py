@@ -1,28 +1,26 @@
-"""Federated algorithms of your own: a Python class that says formulas, and the program runs them everywhere.
+"""Custom federated algorithms, written as Python classes.
 
-    from starling.rule import Rule
-
-    class Momentum(Rule):
-        beta = 0.9
-
-        def apply(self, server, mean, round):
-            v = self.beta * server.v + mean.delta
-            return {"w": server.w + v, "v": v}
-
-Each method is called once, with symbols in the place of vectors; what it returns becomes data that `starling simulate`,
-coordinators and workers compute with. Called with NumPy arrays or tensors, the same methods compute at once.
+Subclass `Rule` for an algorithm with a coordinator, or `PeerRule` for a decentralised one. Each method is traced once
+with symbolic vectors. The resulting formulas become part of the run, and simulations, coordinators and workers evaluate
+them without Python. If you call the same methods with NumPy arrays or PyTorch tensors, they compute their results
+eagerly.
 """
 
-from starling.rule.beside import live
+from typing import Any
+
+from starling.deprecation import warn_renamed
+from starling.rule.compiler import Plan, Rule, compile_rule
 from starling.rule.formula import RuleError, dot, maximum, minimum, norm, sign, sqrt, where
-from starling.rule.peer import PeerRule, peer_program
-from starling.rule.program import Plan, Rule, program
+from starling.rule.peer import PeerRule, compile_peer_rule
+from starling.rule.server_process import live
 
 __all__ = [
     "PeerRule",
     "Plan",
     "Rule",
     "RuleError",
+    "compile_peer_rule",
+    "compile_rule",
     "dot",
     "live",
     "maximum",
@@ -34,3 +32,15 @@ __all__ = [
     "sqrt",
     "where",
 ]
+
+
+def program(rule: Rule) -> dict[str, Any]:
+    """Deprecated alias of `compile_rule`."""
+    warn_renamed("starling.rule.program", "starling.rule.compile_rule")
+    return compile_rule(rule)
+
+
+def peer_program(rule: PeerRule) -> dict[str, Any]:
+    """Deprecated alias of `compile_peer_rule`."""
+    warn_renamed("starling.rule.peer_program", "starling.rule.compile_peer_rule")
+    return compile_peer_rule(rule)

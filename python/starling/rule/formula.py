@@ -1,6 +1,6 @@
-"""Operations on symbols, written down instead of done.
+"""Symbolic values that record operations in an expression graph, and the functions that act on them.
 
-Vectors are `f32`, numbers are `f64`; a number is rounded when it meets a vector, as in NumPy 2.
+Vectors are `f32` and scalars are `f64`. A scalar is rounded to `f32` when it is combined with a vector, as in NumPy 2.
 """
 
 from __future__ import annotations
@@ -10,15 +10,25 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any, NoReturn
 
-LATER = "asks about a value that is known only when the rule runs; use where(condition, a, b)"
+NOT_KNOWN_YET = "depends on a value that is known only when the rule runs; use where(condition, a, b)"
 
 
 class RuleError(Exception):
-    """Something in a rule that no machine could run; the text says what to write instead."""
+    """An error in the definition of a rule. The message explains what to write instead.
+
+    Example:
+        >>> from starling.rule import Rule, compile_rule
+        >>> class Typo(Rule):
+        ...     def apply(self, server, mean, round):
+        ...         return {"w": server.w + mean.dleta}
+        >>> compile_rule(Typo())
+        Traceback (most recent call last):
+        starling.rule.formula.RuleError: `mean.dleta` is read, but there is only `delta`
+    """
 
 
 class Formula:
-    """The operations of one method. Equal ones are kept once."""
+    """The expression graph of one traced method. Identical operations share a node."""
 
     def __init__(self) -> None:
         self.nodes: list[list[Any]] = []
@@ -26,24 +36,26 @@ class Formula:
         self._known: dict[tuple[str, ...], int] = {}
 
     def node(self, is_vector: bool, op: str, *operands: Any) -> Symbol:
-        # `repr` tells -0.0 from 0.0.
+        """Adds an operation, or finds an identical one, and returns its symbol."""
+        # `repr` distinguishes -0.0 from 0.0.
         at = self._known.setdefault((op, *map(repr, operands)), len(self.nodes))
         if at == len(self.nodes):
             self.nodes.append([op, *operands])
             self.are_vectors.append(is_vector)
         return Symbol(self, at)
 
-    def of(self, value: Any) -> Symbol:
+    def to_symbol(self, value: Any) -> Symbol:
+        """Converts a number to a constant, or checks that a symbol belongs to this graph."""
         if isinstance(value, Symbol):
             if value.formula is not self:
-                raise RuleError("a vector of one method is used in another; only what is returned is remembered")
+                raise RuleError("a vector from one method is used in another; only returned vectors are kept")
             return value
         if isinstance(value, int | float) and math.isfinite(value):
             return self.node(False, "constant", float(value))
         raise RuleError(f"{value!r} is neither a vector of the run nor a finite number")
 
-    def part(self, **results: Mapping[str, Symbol]) -> dict[str, Any]:
-        """The operations that these results need, and the place of each result."""
+    def serialise(self, **results: Mapping[str, Symbol]) -> dict[str, Any]:
+        """Serialises the nodes that these results depend on, with the index of each result."""
         needed = {symbol.at for group in results.values() for symbol in group.values()}
         for at in reversed(range(len(self.nodes))):
             if at in needed:
@@ -57,6 +69,7 @@ class Formula:
         return {"nodes": nodes, **ends}
 
     def operands(self, at: int) -> list[int]:
+        """Returns the indices of a node's inputs."""
         op, *operands = self.nodes[at]
         return [] if op in LEAVES else operands
 
@@ -65,9 +78,9 @@ LEAVES = ("vector", "number", "constant")
 
 
 class Symbol:
-    """A vector or a number that is not known yet."""
+    """A symbolic vector or scalar: a node of a `Formula`."""
 
-    __array_ufunc__ = None  # NumPy leaves the operation to this class.
+    __array_ufunc__ = None  # Makes NumPy defer to the operators of this class.
     __hash__ = None  # type: ignore[assignment]
 
     def __init__(self, formula: Formula, at: int) -> None:
@@ -75,60 +88,61 @@ class Symbol:
 
     @property
     def is_vector(self) -> bool:
+        """Whether the value is a vector rather than a scalar."""
         return self.formula.are_vectors[self.at]
 
-    def _with(self, op: str, *others: Any) -> Symbol:
-        operands = [self, *map(self.formula.of, others)]
+    def _operation(self, op: str, *others: Any) -> Symbol:
+        operands = [self, *map(self.formula.to_symbol, others)]
         is_vector = any(operand.is_vector for operand in operands)
         return self.formula.node(is_vector, op, *(operand.at for operand in operands))
 
-    def _after(self, op: str, other: Any) -> Symbol:
-        return self.formula.of(other)._with(op, self)
+    def _reversed_operation(self, op: str, other: Any) -> Symbol:
+        return self.formula.to_symbol(other)._operation(op, self)
 
     def __add__(self, other: Any) -> Symbol:
-        return self._with("add", other)
+        return self._operation("add", other)
 
     def __radd__(self, other: Any) -> Symbol:
-        return self._after("add", other)
+        return self._reversed_operation("add", other)
 
     def __sub__(self, other: Any) -> Symbol:
-        return self._with("sub", other)
+        return self._operation("sub", other)
 
     def __rsub__(self, other: Any) -> Symbol:
-        return self._after("sub", other)
+        return self._reversed_operation("sub", other)
 
     def __mul__(self, other: Any) -> Symbol:
-        return self._with("mul", other)
+        return self._operation("mul", other)
 
     def __rmul__(self, other: Any) -> Symbol:
-        return self._after("mul", other)
+        return self._reversed_operation("mul", other)
 
     def __truediv__(self, other: Any) -> Symbol:
-        return self._with("div", other)
+        return self._operation("div", other)
 
     def __rtruediv__(self, other: Any) -> Symbol:
-        return self._after("div", other)
+        return self._reversed_operation("div", other)
 
     def __neg__(self) -> Symbol:
-        return self._with("neg")
+        return self._operation("neg")
 
     def __pos__(self) -> Symbol:
         return self
 
     def __abs__(self) -> Symbol:
-        return self._with("max", -self)
+        return self._operation("max", -self)
 
     def __lt__(self, other: Any) -> Symbol:
-        return self._with("less", other)
+        return self._operation("less", other)
 
     def __gt__(self, other: Any) -> Symbol:
-        return self._after("less", other)
+        return self._reversed_operation("less", other)
 
     def __le__(self, other: Any) -> Symbol:
-        return self._after("less", other)._after("sub", 1)
+        return self._reversed_operation("less", other)._reversed_operation("sub", 1)
 
     def __ge__(self, other: Any) -> Symbol:
-        return self._with("less", other)._after("sub", 1)
+        return self._operation("less", other)._reversed_operation("sub", 1)
 
     def __eq__(self, other: object) -> Symbol:  # type: ignore[override]
         return 1 - (self < other) - (self > other)
@@ -143,22 +157,22 @@ class Symbol:
         return self._power(base, self)
 
     def _power(self, base: Any, power: Any) -> Symbol:
-        operands = self.formula.of(base), self.formula.of(power)
+        operands = self.formula.to_symbol(base), self.formula.to_symbol(power)
         if any(operand.is_vector for operand in operands):
-            raise RuleError("powers are for numbers; of a vector there are `x**2`, `x * x * x` and `sqrt(x)`")
+            raise RuleError("powers are for numbers; for a vector, use `x**2`, `x * x * x` or `sqrt(x)`")
         return self.formula.node(False, "pow", *(operand.at for operand in operands))
 
     def __bool__(self) -> NoReturn:
-        raise RuleError(f"`if` {LATER}")
+        raise RuleError(f"`if` {NOT_KNOWN_YET}")
 
     def __index__(self) -> NoReturn:
-        raise RuleError(f"`range` or an index {LATER}")
+        raise RuleError(f"`range` or an index {NOT_KNOWN_YET}")
 
     def __float__(self) -> NoReturn:
-        raise RuleError(f"`float` {LATER}, and the functions of starling.rule instead of those of `math`")
+        raise RuleError(f"`float` {NOT_KNOWN_YET}, and the functions of starling.rule instead of those of `math`")
 
     def __iter__(self) -> NoReturn:
-        raise RuleError("a vector of the run has no single elements here; operations act on all of them")
+        raise RuleError("a symbolic vector cannot be iterated; use operations on the whole vector")
 
     __getitem__ = __len__ = __array__ = None
 
@@ -167,58 +181,155 @@ def _symbol(values: Iterable[Any]) -> Symbol | None:
     return next((value for value in values if isinstance(value, Symbol)), None)
 
 
-def _library(*values: Any) -> Any:
-    """NumPy or torch, if one of these values is theirs."""
+def _array_library(*values: Any) -> Any:
+    """Returns the `torch` or `numpy` module if one of the values belongs to it, or else `None`."""
     roots = {type(value).__module__.partition(".")[0] for value in values}
     return next((sys.modules[root] for root in ("torch", "numpy") if root in roots), None)
 
 
 def where(condition: Any, x: Any, y: Any) -> Any:
-    """`x` where the condition holds, else `y`."""
+    """Selects between two values, element by element. Use it in a rule instead of `if`.
+
+    Args:
+        condition: A vector or scalar, usually a comparison. Non-zero means true.
+        x: The value where the condition is true.
+        y: The value where the condition is false.
+
+    Returns:
+        The selected values.
+
+    Example:
+        >>> import numpy as np
+        >>> from starling.rule import where
+        >>> delta = np.array([0.05, -2.0])
+        >>> where(abs(delta) > 0.1, delta, 0).tolist()
+        [0.0, -2.0]
+    """
     if (symbol := _symbol((condition, x, y))) is not None:
-        return symbol.formula.of(condition)._with("where", x, y)
-    library = _library(condition, x, y)
+        return symbol.formula.to_symbol(condition)._operation("where", x, y)
+    library = _array_library(condition, x, y)
     if library is None:
         return x if condition else y
     return library.where(condition != 0, x, y)
 
 
 def maximum(x: Any, y: Any) -> Any:
-    """The larger one, element by element."""
+    """Computes the element-wise maximum.
+
+    Args:
+        x: A vector or scalar.
+        y: A vector or scalar.
+
+    Returns:
+        The larger value of each pair.
+
+    Example:
+        >>> from starling.rule import maximum
+        >>> maximum(2.0, 3.0)
+        3.0
+    """
     if (symbol := _symbol((x, y))) is not None:
-        return symbol.formula.of(x)._with("max", y)
+        return symbol.formula.to_symbol(x)._operation("max", y)
     return where(x > y, x, y)
 
 
 def minimum(x: Any, y: Any) -> Any:
-    """The smaller one, element by element."""
+    """Computes the element-wise minimum.
+
+    Args:
+        x: A vector or scalar.
+        y: A vector or scalar.
+
+    Returns:
+        The smaller value of each pair.
+
+    Example:
+        >>> from starling.rule import minimum
+        >>> minimum(2.0, 3.0)
+        2.0
+    """
     return -maximum(-x, -y)
 
 
 def sqrt(x: Any) -> Any:
-    """The square root."""
+    """Computes the element-wise square root.
+
+    Args:
+        x: A vector or scalar.
+
+    Returns:
+        The square root of each element.
+
+    Example:
+        >>> from starling.rule import sqrt
+        >>> sqrt(9.0)
+        3.0
+    """
     if isinstance(x, Symbol):
-        return x._with("sqrt")
-    return (_library(x) or math).sqrt(x)
+        return x._operation("sqrt")
+    return (_array_library(x) or math).sqrt(x)
 
 
 def sign(x: Any) -> Any:
-    """-1, 0 or 1."""
+    """Computes the element-wise sign.
+
+    Args:
+        x: A vector or scalar.
+
+    Returns:
+        -1, 0 or 1 for each element.
+
+    Example:
+        >>> from starling.rule import sign
+        >>> sign(-0.3)
+        -1.0
+    """
     if isinstance(x, Symbol):
-        return x._with("sign")
+        return x._operation("sign")
     return (x > 0) * 1.0 - (x < 0) * 1.0
 
 
 def dot(x: Any, y: Any) -> Any:
-    """The scalar product over all parameters."""
+    """Computes the dot product of two vectors over all model parameters.
+
+    Args:
+        x: A vector.
+        y: A vector of the same length.
+
+    Returns:
+        A scalar.
+
+    Raises:
+        RuleError: If an argument is a scalar while the rule is being traced.
+
+    Example:
+        >>> from starling.rule import dot
+        >>> dot([1.0, 2.0], [3.0, 4.0])
+        11.0
+    """
     if (symbol := _symbol((x, y))) is not None:
-        operands = symbol.formula.of(x), symbol.formula.of(y)
+        operands = symbol.formula.to_symbol(x), symbol.formula.to_symbol(y)
         if not all(operand.is_vector for operand in operands):
-            raise RuleError("`dot` is of two vectors; numbers are multiplied with `*`")
+            raise RuleError("`dot` takes two vectors; multiply numbers with `*`")
         return symbol.formula.node(False, "dot", *(operand.at for operand in operands))
     return math.fsum(float(a) * float(b) for a, b in zip(x, y, strict=True))
 
 
 def norm(x: Any) -> Any:
-    """The length of a vector, over all parameters."""
+    """Computes the L2 norm of a vector over all model parameters.
+
+    Args:
+        x: A vector.
+
+    Returns:
+        A scalar.
+
+    Raises:
+        RuleError: If the argument is a scalar while the rule is being traced.
+
+    Example:
+        >>> from starling.rule import norm
+        >>> norm([3.0, 4.0])
+        5.0
+    """
     return sqrt(dot(x, x))

@@ -1,7 +1,7 @@
-"""PyTorch models in a federation.
+"""Federated training of PyTorch models.
 
-:class:`Torch` trains by the run's algorithm: give it a module, its loss and its data. :class:`Own` and :func:`rounds`
-are for a training loop that stays as it is. :class:`Masked` learns which weights of a trained network can go.
+`Torch` wraps a module, its loss and its data, and trains it with the run's algorithm. `Own` and `rounds` federate an
+existing training loop instead. `Masked` learns N:M sparsity masks for a trained network.
 """
 
 try:
@@ -12,6 +12,6 @@ except ModuleNotFoundError as error:
 from starling.torch.files import load, save
 from starling.torch.loop import Own, rounds
 from starling.torch.masks import Masked, mask_loss
-from starling.torch.steps import Torch
+from starling.torch.torch_model import Torch
 
 __all__ = ["Masked", "Own", "Torch", "load", "mask_loss", "rounds", "save"]

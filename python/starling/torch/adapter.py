@@ -1,4 +1,4 @@
-"""What every PyTorch model answers, whoever does its local steps."""
+"""The base class of `Torch` and `Own`: weights, data sets and evaluation of a PyTorch module."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from starling.model import Metric, Model, Options, Tensor, Unsupported
-from starling.torch.data import Batches, DataSets, Loading, Reader, seed_generators
-from starling.torch.metrics import measured
+from starling.torch.data import Batches, BatchReader, DataSets, LoaderSettings, seed_generators
+from starling.torch.metrics import evaluate_batches
 from starling.torch.weights import Weights
 
 MakeModule = Callable[[Options], nn.Module]
-# Gives pairs of a sum and how many it is of, by name, for the module and a batch.
+# Takes the module and a batch, and returns each metric by name as `(sum, count)`.
 Measure = Callable[[Any, Any], Mapping[str, Any]]
 
 # `typing.Self` needs Python 3.11.
@@ -22,9 +22,10 @@ Self = TypeVar("Self", bound="Adapter")
 
 
 class Adapter(Model):
-    """Module with its data sets.
+    """Implements the parts of `Model` that do not depend on how the local steps are taken.
 
-    A function that makes the module is called for each run, after seeding by the run's seed: all workers begin alike.
+    If `module` is a factory function, it is called for each run after the random generators are seeded with the run's
+    seed. All workers therefore start from the same weights.
     """
 
     module: nn.Module
@@ -34,32 +35,32 @@ class Adapter(Model):
         self,
         module: nn.Module | MakeModule,
         data: DataSets,
-        loading: Loading,
+        loading: LoaderSettings,
         measure: Measure | None,
         *,
         test_batch: int,
         device: str | None = None,
     ) -> None:
         self._data, self._loading, self._measure = data, loading, measure
-        self._examiner = Reader(loading)
+        self._test_reader = BatchReader(loading)
         self._test_batch, self._device = test_batch, device
         self._make = None if isinstance(module, nn.Module) else module
         self._options: Options = {}
         self._seed = 0
         if isinstance(module, nn.Module):
-            self._adopt(module)
+            self._set_module(module)
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[Tensor]:
         if threads:
             torch.set_num_threads(threads)
-        self._data.forget()
+        self._data.clear_cache()
         if self._make is not None:
             self._options, self._seed = options, seed
-            self._adopt(self._made(self._make))
+            self._set_module(self._build_module(self._make))
         elif options:
             names = ", ".join(options)
-            text = f"the run sets `[model.options]` {names}, but this worker's module is made already"
-            raise Unsupported(f"{text}; give a function that makes it of the options")
+            text = f"the run sets `[model.options]` {names}, but this worker's module is already built"
+            raise Unsupported(f"{text}; pass a function that builds the module from the options")
         return self.weights.tensors()
 
     def frozen(self) -> Sequence[tuple[str, str]]:
@@ -71,7 +72,7 @@ class Adapter(Model):
     def initial(self, seed: int) -> None:
         if self._make is not None and seed != self._seed:
             self._seed = seed
-            self.weights.begin_as(self._made(self._make))
+            self.weights.set_initial(self._build_module(self._make))
         self.weights.reset()
 
     def examples(self, client: int | None) -> tuple[int, int]:
@@ -81,43 +82,64 @@ class Adapter(Model):
         return self._data.labels()
 
     def data(self, client: int | None, split: str) -> Any:
-        """Data set of a simulated client, or of this worker (`None`), for `train` or `held_out`."""
-        return self._data.of(client, split)
+        """Returns one of the data sets.
+
+        Args:
+            client: The index of a simulated client, or `None` for this worker's data.
+            split: `"train"` or `"held_out"`.
+
+        Returns:
+            The data set, or `None` for `"held_out"` if there is no test data.
+
+        Raises:
+            Unsupported: If the data is a function of the client index and no client is selected, or if the training
+                data belongs to a custom training loop.
+        """
+        return self._data.get(client, split)
 
     def as_client(self: Self, number: int) -> Self:
-        """Gives this worker the data of one of a simulation's clients, so that one script serves both.
+        """Selects the data of one simulated client, so that the same script can run as a real worker.
 
-        A simulation then has this client's data alone, and divides them.
+        This applies when the data sets are functions of the client index. A later simulation sees only this client's
+        data, and partitions it.
+
+        Args:
+            number: The index of the client.
+
+        Returns:
+            This model.
         """
         self._data.own_client = number
         return self
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
         self.weights.load()
-        return self._measured(client, split, examples)
+        return self._evaluate_module(client, split, examples)
 
     def close(self) -> None:
-        self._examiner.close()
+        self._test_reader.close()
 
-    def _measured(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
-        """Metrics of the module as it is."""
+    def _evaluate_module(
+        self, client: int | None, split: str, examples: Sequence[int] | None = None
+    ) -> Mapping[str, Metric]:
+        """Evaluates the module at its current weights."""
         data = self.data(client, split)
         if data is None:
             raise Unsupported("no `test` data were given")
         numbers = range(len(data)) if examples is None else examples
         parts = [list(numbers[at : at + self._test_batch]) for at in range(0, len(numbers), self._test_batch)]
-        return measured(self.module, Batches(data, parts, 0), self._examiner, self._measure_batch)
+        return evaluate_batches(self.module, Batches(data, parts, 0), self._test_reader, self._measure_batch)
 
     def _measure_batch(self, batch: Any, size: int) -> Mapping[str, Any]:
         if self._measure is None:
             raise Unsupported("no `measure` was given")
         return self._measure(self.module, batch)
 
-    def _adopt(self, module: nn.Module) -> None:
-        """Takes the module of the coming rounds."""
+    def _set_module(self, module: nn.Module) -> None:
+        """Sets the module to use in the following rounds."""
         self.module = module if self._device is None else module.to(self._device)
         self.weights = Weights(self.module)
 
-    def _made(self, make: MakeModule) -> nn.Module:
+    def _build_module(self, make: MakeModule) -> nn.Module:
         seed_generators(self._seed)
         return make(self._options)

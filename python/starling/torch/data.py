@@ -1,7 +1,7 @@
-"""Data sets, and the batches that the binary announces.
+"""Data sets, and loading of the batches that the binary announces.
 
-The binary draws the examples. What is random besides, such as augmentation and dropout, follows from the batch's number
-and the seed that came with it, so that results do not depend on how many processes load the data.
+The binary samples the examples. All other randomness, such as augmentation and dropout, is derived from the announced
+seed and the batch index. Results therefore do not depend on the number of loader processes.
 """
 
 from __future__ import annotations
@@ -28,63 +28,63 @@ from torch.utils.data import (
 from starling.model import Failure, Unsupported
 from starling.torch.state import DataState
 
-# A data set, or a function from the number of a simulated client to one. Whatever has a length and indices will do.
+# A data set, or a function from a simulated client's index to its data set. Any indexable object with a length works.
 Data = Dataset[Any] | Sequence[Any] | Callable[[int], Any]
 Collate = Callable[[list[Any]], Any]
-# Examples of a batch, and the seed of what is random about them.
-Order = tuple[list[int], int]
+# The example indices of a batch, and the seed for its random operations.
+BatchSpec = tuple[list[int], int]
 
 
-class Loading:
-    """How examples become batches: the user's keywords for `DataLoader`."""
+class LoaderSettings:
+    """The user's `collate_fn` and keyword arguments for `DataLoader`."""
 
     def __init__(self, collate: Collate, keywords: Mapping[str, Any]) -> None:
         if taken := {"batch_size", "shuffle", "sampler", "batch_sampler", "drop_last"} & keywords.keys():
-            raise TypeError(f"`{min(taken)}` is the run's, not the worker's: see `[local]` in the run file")
+            raise TypeError(f"`{min(taken)}` is set by the run, not by the worker; see `[local]` in the run file")
         self.collate, self._keywords = collate, keywords
         self.processes: int = keywords.get("num_workers", 0)
-        self.loader([], [])  # A keyword that `DataLoader` does not know is told now.
+        self.loader([], [])  # Fails early if `DataLoader` rejects a keyword.
 
-    def here(self, data: Any, orders: list[Order]) -> Iterator[Any] | None:
-        """The ordered batches, each loaded when it is asked for; `None` if the keywords want more than that."""
+    def load_inline(self, data: Any, specs: list[BatchSpec]) -> Iterator[Any] | None:
+        """Loads batches lazily without a `DataLoader`. Returns `None` if the user's keywords require one."""
         if self._keywords:
             return None
         collated = self._collated(data)
         convert: Callable[[Any], Any] = default_convert  # As `DataLoader` does.
-        return (convert(collated[order]) for order in orders)
+        return (convert(collated[order]) for order in specs)
 
-    def loader(self, data: Any, orders: list[Order]) -> DataLoader[Any]:
-        """Loads the batches that are ordered whenever an iteration begins."""
-        return DataLoader(self._collated(data), batch_size=None, sampler=orders, **self._keywords)
+    def loader(self, data: Any, specs: list[BatchSpec]) -> DataLoader[Any]:
+        """Returns a `DataLoader` that reads the current contents of `specs` each time it is iterated."""
+        return DataLoader(self._collated(data), batch_size=None, sampler=specs, **self._keywords)
 
-    def _collated(self, data: Any) -> Collated:
-        return Collated(data, self.collate)
+    def _collated(self, data: Any) -> BatchDataset:
+        return BatchDataset(data, self.collate)
 
 
-class IsolatedLoading(Loading):
-    """Loading for DP-SGD, in which a batch leaves no trace in the data set or in `collate_fn`."""
+class IsolatedLoaderSettings(LoaderSettings):
+    """Loader settings for DP-SGD, under which a batch leaves no state behind in the data set or in `collate_fn`."""
 
-    def __init__(self, loading: Loading) -> None:
-        self._last: Collated | None = None
+    def __init__(self, loading: LoaderSettings) -> None:
+        self._last: BatchDataset | None = None
         super().__init__(loading.collate, loading._keywords)
 
-    def _collated(self, data: Any) -> Collated:
+    def _collated(self, data: Any) -> BatchDataset:
         if self._last is None or self._last.data is not data:
-            self._last = IsolatedCollated(data, self.collate)
+            self._last = IsolatedBatchDataset(data, self.collate)
         return self._last
 
 
-class Collated(Dataset[Any]):
-    """Whole batches, each by its order: what a loader's process has."""
+class BatchDataset(Dataset[Any]):
+    """A data set whose items are whole batches, indexed by `BatchSpec`. Each loader process has a copy."""
 
     def __init__(self, data: Any, collate: Collate) -> None:
         self.data, self._collate = data, collate
 
-    def __getitem__(self, order: Order) -> Any:
-        """The batch, or the `Failure` to read it: from a loader's process an exception would bring its traceback."""
+    def __getitem__(self, order: BatchSpec) -> Any:
+        """Returns the batch or a `Failure`. If raised in a loader process, its message would include the traceback."""
         examples, seed = order
         if type(self.data) is TensorDataset and self._collate is default_collate:
-            numbers = torch.tensor(examples)  # The same batch, without a tensor for each example.
+            numbers = torch.tensor(examples)  # Fast path that avoids creating a tensor for each example.
             return [tensor.index_select(0, numbers) for tensor in self.data.tensors]
         with torch.random.fork_rng(devices=[]):
             seed_generators(seed)
@@ -95,7 +95,7 @@ class Collated(Dataset[Any]):
             except Exception as error:
                 if get_worker_info() is not None:
                     traceback.print_exc()
-                text = f"a batch cannot be read: {type(error).__name__}; the worker's own log says more"
+                text = f"a batch cannot be read: {type(error).__name__}; see the worker's log for details"
                 unreadable = Failure(text, "data")
                 unreadable.__cause__ = error
                 return unreadable
@@ -106,7 +106,7 @@ class Collated(Dataset[Any]):
         return self._collate([self.data[example] for example in examples])
 
 
-class IsolatedCollated(Collated):
+class IsolatedBatchDataset(BatchDataset):
     """Loads every batch from the same state, with the data set's own generators seeded for that batch."""
 
     # Found on first use, because a loader process has its own copy of the data set.
@@ -123,7 +123,7 @@ class IsolatedCollated(Collated):
 
 
 class Batches:
-    """Announced batches: the numbers of their examples."""
+    """The batches that the binary has announced: a data set, the example indices of each batch, and a seed."""
 
     def __init__(self, data: Any, examples: list[list[int]], seed: int) -> None:
         self.data, self.examples, self.seed = data, examples, seed
@@ -131,24 +131,24 @@ class Batches:
     def __len__(self) -> int:
         return len(self.examples)
 
-    def orders(self, first: int) -> list[Order]:
-        """What a loader is told, from one of the batches on."""
+    def specs(self, first: int) -> list[BatchSpec]:
+        """Returns the example indices and seed of each batch, starting at the index `first`."""
         return [(self.examples[number], self.seed + number) for number in range(first, len(self))]
 
 
-class Reader:
-    """Reads announced batches ahead, in their order.
+class BatchReader:
+    """Prefetches the announced batches in order.
 
-    With `persistent_workers=True` the loader's processes stay as long as the data set does.
+    With `persistent_workers=True`, the loader processes are reused until the data set changes.
     """
 
-    _coming: Iterator[Any]
+    _pending: Iterator[Any]
     _next: int
 
-    def __init__(self, loading: Loading) -> None:
+    def __init__(self, loading: LoaderSettings) -> None:
         self._loading = loading
-        self._orders: list[Order] = []
-        self._kept: DataLoader[Any] | None = None
+        self._specs: list[BatchSpec] = []
+        self._persistent_loader: DataLoader[Any] | None = None
         self.announce(Batches([], [], 0))
 
     def announce(self, batches: Batches, *, read_ahead: bool = True) -> None:
@@ -158,29 +158,29 @@ class Reader:
         if read_ahead:
             self._start(0)
         else:
-            self._coming, self._next = iter(()), -1
+            self._pending, self._next = iter(()), -1
 
     def close(self) -> None:
-        """Forgets the batches and ends the loader's processes, for which the garbage collector would take seconds."""
+        """Drops the batches and stops the loader processes, which would take the garbage collector seconds."""
         self.announce(Batches([], [], 0))
-        self._kept = None
+        self._persistent_loader = None
 
     def batch(self, number: int, device: torch.device) -> Any:
-        """An announced batch on the device; the last one is kept."""
+        """Returns an announced batch on the device. The most recent batch is cached."""
         if number == self._next - 1:
             return self._batch
         if not 0 <= number < len(self.batches):
-            raise Failure(f"batch {number} was asked for; {len(self.batches)} were announced", "protocol")
+            raise Failure(f"batch {number} was requested, but only {len(self.batches)} were announced", "protocol")
         if number != self._next:
             self._start(number)
         try:
-            batch = next(self._coming)
+            batch = next(self._pending)
         except RuntimeError:  # One of the loader's processes died.
-            self._kept = None
+            self._persistent_loader = None
             raise
         self._next += 1
         if self._next == len(self.batches):
-            self._coming = iter(())  # Ends the loaders' processes.
+            self._pending = iter(())  # Stops the loader processes.
         if isinstance(batch, Failure):
             self._next = -1
             try:
@@ -191,77 +191,77 @@ class Reader:
         return self._batch
 
     def _start(self, first: int) -> None:
-        self._coming = iter(())  # Ends the old loaders before a new process inherits them.
+        self._pending = iter(())  # Stops the old loader processes before a new process can inherit them.
         self._next = first
         if first == len(self.batches):
             return
-        if coming := self._loading.here(self.batches.data, self.batches.orders(first)):
-            self._coming = coming
+        if coming := self._loading.load_inline(self.batches.data, self.batches.specs(first)):
+            self._pending = coming
             return
-        loader, self._kept = self._kept, None
+        loader, self._persistent_loader = self._persistent_loader, None
         if loader is None or loader.dataset.data is not self.batches.data:  # type: ignore[attr-defined]
-            loader = self._loading.loader(self.batches.data, self._orders)
-        self._orders[:] = self.batches.orders(first)
-        self._coming = iter(loader)  # Fails if one of the processes died; then the next ones are new.
+            loader = self._loading.loader(self.batches.data, self._specs)
+        self._specs[:] = self.batches.specs(first)
+        self._pending = iter(loader)  # Raises if a loader process has died. The next call then starts new ones.
         if loader.persistent_workers:
-            self._kept = loader
+            self._persistent_loader = loader
 
 
 class DataSets:
-    """Training and test data of a worker, or of each simulated client."""
+    """The training and test data of a worker, or of each simulated client."""
 
     def __init__(self, train: Data, test: Data | None) -> None:
         self._sets = {"train": _checked("train", train), "held_out": _checked("test", test)}
-        # Client that this worker is, if its data are a function of a client's number.
+        # The client index selected by `as_client`, for data sets that are functions of the index.
         self.own_client: int | None = None
         self._client: int | None = None
         self._found: dict[str, Any] = {}
 
-    def of(self, client: int | None, split: str) -> Any:
-        """The data set of a client for `train` or `held_out`; `None` is the one client that a worker is."""
+    def get(self, client: int | None, split: str) -> Any:
+        """Returns the `train` or `held_out` data set of a simulated client, or of this worker if `client` is `None`."""
         data = self._sets[split]
         if not _is_function(data):
             return data
         client = client if self.own_client is None else self.own_client
         if client is None:
-            text = "the data are a function of a client's number, and this worker is no simulated client"
-            raise Unsupported(f"{text}; `model.as_client(3)` makes it the client 3")
-        if client != self._client:  # Memory is that of one client, however many there are.
+            text = "the data is a function of the client index, but this worker is not a simulated client"
+            raise Unsupported(f"{text}; select a client, for example with `model.as_client(3)`")
+        if client != self._client:  # Only one client's data is kept in memory.
             self._client, self._found = client, {}
         if split not in self._found:
             self._found[split] = _checked(split, data(client))
         return self._found[split]
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Drops the data sets that functions returned, so that the next run calls them again."""
         self._client, self._found = None, {}
 
     def lengths(self, client: int | None) -> tuple[int, int]:
-        """Numbers of training and of test examples."""
-        train, test = self.of(client, "train"), self.of(client, "held_out")
+        """Returns the number of training examples and the number of test examples."""
+        train, test = self.get(client, "train"), self.get(client, "held_out")
         return len(train), 0 if test is None else len(test)
 
     def labels(self) -> list[int]:
-        """Class of each training example: its `targets`, as torchvision has them, or the second part of each."""
-        data = self.of(None, "train")
+        """Returns the training labels from `targets` (as in torchvision), or else from each example's second item."""
+        data = self.get(None, "train")
         known = getattr(data, "targets", None)
         return [int(label) for label in (known if known is not None else (data[i][1] for i in range(len(data))))]
 
 
 def seed_generators(seed: int) -> None:
-    """Seeds the generators that everybody shares: torch's, Python's and, if it is loaded, NumPy's."""
+    """Seeds the global random generators of PyTorch, Python and, if it is imported, NumPy."""
     if torch.cuda.is_initialized() or torch.backends.mps.is_available():  # type: ignore[no-untyped-call]
         torch.manual_seed(seed)
     else:
-        torch.default_generator.manual_seed(seed)  # A hundredth of the time, which small models notice.
+        torch.default_generator.manual_seed(seed)  # About 100 times faster, which matters for small models.
     random.seed(seed)
     if numpy := sys.modules.get("numpy"):
         numpy.random.seed(seed % 2**32)
 
 
 @contextmanager
-def generators_kept() -> Iterator[None]:
-    """Leaves the shared generators as they were, for a training loop that draws from them."""
+def preserve_generators() -> Iterator[None]:
+    """Restores the global random generators after the block, because a custom training loop may depend on them."""
     numpy = sys.modules.get("numpy")
     states = random.getstate(), numpy and numpy.random.get_state()
     devices = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
@@ -275,13 +275,13 @@ def generators_kept() -> Iterator[None]:
 
 
 def move(batch: Any, device: torch.device) -> Any:
-    """A batch on the device, whatever it is made of."""
+    """Moves all tensors of a batch to the device."""
     return batch if device.type == "cpu" else map_tensors(batch, lambda x: x.to(device, non_blocking=True))
 
 
 def map_tensors(batch: Any, change: Callable[[Any], Any]) -> Any:
-    """A batch with each of its tensors changed."""
-    if hasattr(batch, "to"):  # A tensor, or a class that moves itself.
+    """Applies `change` to each tensor in a nested batch."""
+    if hasattr(batch, "to"):  # A tensor, or another object that can move itself to a device.
         return change(batch)
     if isinstance(batch, Mapping):
         return {key: map_tensors(value, change) for key, value in batch.items()}
@@ -312,8 +312,8 @@ def _is_function(data: Any) -> bool:
 
 def _checked(name: str, data: Any) -> Any:
     if isinstance(data, DataLoader):
-        text = "its `dataset`, and its other arguments by name (`num_workers=`, `collate_fn=`)"
-        raise TypeError(f"`{name}` is a DataLoader; give {text}: size and order of batches are the run's")
+        text = "its `dataset`, and its other arguments as keywords (`num_workers=`, `collate_fn=`)"
+        raise TypeError(f"`{name}` is a DataLoader; pass {text}, because the run sets batch size and order")
     if isinstance(data, IterableDataset) or not (data is None or callable(data) or hasattr(data, "__len__")):
-        raise TypeError(f"`{name}` has no length, and a run draws examples by number; for a stream there is `rounds`")
+        raise TypeError(f"`{name}` has no length, but a run samples examples by index; for a stream, use `rounds`")
     return data

@@ -1,8 +1,8 @@
-"""Weights of a model in a file.
+"""Saves and loads model weights in the safetensors format.
 
-A file has what travels, in single precision, and what `load_state_dict` wants besides, such as the integers of
-BatchNorm. Frozen parameters are left out, so that a file of adapters is small. The metadata say, as JSON, which tensors
-are `buffers` and which `constants`, the fingerprints of `frozen` parameters, and the other names of `tied` ones.
+A file contains the federated tensors in float32, and the other buffers that `load_state_dict` needs, such as
+BatchNorm's integer counters. Frozen parameters are omitted, so a file of LoRA adapters is small. The JSON metadata
+lists the `buffers` and `constants`, the fingerprints of `frozen` parameters, and the aliases of `tied` parameters.
 """
 
 from __future__ import annotations
@@ -21,18 +21,32 @@ Path = str | os.PathLike[str]
 
 
 def save(model: nn.Module | Adapter, file: Path) -> None:
-    """Writes the weights of a model, for example those that a run begins with.
+    """Saves a model's weights to a safetensors file, for example to use them as the initial weights of a run.
 
-    `load_state_dict(strict=True)` takes the file as it is if no parameter is frozen or tied; :func:`load` always does.
+    Frozen parameters are stored only as fingerprints. `load` can always read the file. `load_state_dict(strict=True)`
+    accepts its tensors if no parameter is frozen or tied.
+
+    Args:
+        model: A module, or a `Torch` or `Own` that wraps one.
+        file: The path of the file to write.
+
+    Raises:
+        ValueError: If the module has no trainable parameters, or has lazy or complex ones.
+        OSError: If the file cannot be written.
+
+    Example:
+        >>> from torch import nn
+        >>> from starling.torch import save
+        >>> save(nn.Linear(4, 2), "init.safetensors")
     """
     module = model if isinstance(model, nn.Module) else model.module
     weights, known = Weights(module), _state(module)
     names = [tensor.name for tensor in weights.tensors()]
-    moving = {name: part.detach().float() for name, part in zip(names, weights.moving, strict=True)}
+    federated = {name: part.detach().float() for name, part in zip(names, weights.federated, strict=True)}
     parameters = {id(p) for p in module.parameters()}
-    constants = {name: part for name, part in known.items() if name not in moving and id(part) not in parameters}
-    first_names = {id(part): name for name, part in zip(names, weights.moving, strict=True)}
-    tied = {name: first_names[id(p)] for name, p in known.items() if name not in moving and id(p) in first_names}
+    constants = {name: part for name, part in known.items() if name not in federated and id(part) not in parameters}
+    first_names = {id(part): name for name, part in zip(names, weights.federated, strict=True)}
+    tied = {name: first_names[id(p)] for name, p in known.items() if name not in federated and id(p) in first_names}
     metadata = {
         "buffers": weights.buffer_names,
         "constants": list(constants),
@@ -40,16 +54,34 @@ def save(model: nn.Module | Adapter, file: Path) -> None:
         "tied": tied,
     }
     text = {key: json.dumps(value) for key, value in metadata.items()}
-    content = encode({**moving, **constants}, {"format": "pt", **text})
+    content = encode({**federated, **constants}, {"format": "pt", **text})
     with open(file, "wb") as out:
         out.write(content)
 
 
 @torch.no_grad()
 def load(model: nn.Module | Adapter, file: Path) -> None:
-    """Reads weights into a model: what :func:`save` wrote, an exported model, or a whole state dictionary.
+    """Loads weights from a safetensors file into a model, in place.
 
-    Nothing is changed if the file does not suit the model; the `ValueError` names the first tensor that does not.
+    The file can come from `save` or `starling run export`, or hold a complete state dictionary.
+
+    Args:
+        model: A module, or a `Torch` or `Own` that wraps one.
+        file: The path of the file to read.
+
+    Raises:
+        ValueError: If the file is damaged or does not match the model. The message names the first mismatched tensor,
+            and the model is left unchanged.
+        OSError: If the file cannot be read.
+
+    Example:
+        >>> from torch import nn
+        >>> from starling.torch import load, save
+        >>> trained, fresh = nn.Linear(4, 2), nn.Linear(4, 2)
+        >>> save(trained, "model.safetensors")
+        >>> load(fresh, "model.safetensors")
+        >>> fresh.weight.equal(trained.weight)
+        True
     """
     module = model if isinstance(model, nn.Module) else model.module
     with open(file, "rb") as source:
@@ -65,7 +97,7 @@ def load(model: nn.Module | Adapter, file: Path) -> None:
 
 
 def _state(module: nn.Module) -> dict[str, Tensor]:
-    """Parameters and buffers by each of their names."""
+    """Returns the parameters and buffers by name. A tied tensor appears under each of its names."""
     state = module.state_dict(keep_vars=True).items()
     return {plain_name(name): part for name, part in state if isinstance(part, Tensor)}
 
@@ -74,13 +106,13 @@ def _check(module: nn.Module, found: dict[str, Tensor], frozen: dict[str, str]) 
     known, weights = _state(module), Weights(module)
     for name, value in found.items():
         if name not in known:
-            raise ValueError(f"tensor `{name}` is not one of this model")
+            raise ValueError(f"tensor `{name}` does not exist in this model")
         if value.shape != known[name].shape:
             raise ValueError(f"tensor `{name}` is {list(value.shape)}, but {list(known[name].shape)} in this model")
     given = {id(known[name]) for name in found}
-    for tensor, part in zip(weights.tensors(), weights.moving, strict=True):
+    for tensor, part in zip(weights.tensors(), weights.federated, strict=True):
         if id(part) not in given:
             raise ValueError(f"tensor `{tensor.name}` is missing")
     for name, fingerprint in weights.fingerprints():
         if frozen.get(name, fingerprint) != fingerprint:
-            raise ValueError(f"the frozen tensor `{name}` had other values; load the same base")
+            raise ValueError(f"the frozen tensor `{name}` differs from the saved one; load the same base model")

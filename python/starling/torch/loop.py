@@ -1,4 +1,4 @@
-"""Training loop of one's own, which stays as it is: the weights of a round go in, those after it come out."""
+"""Federates an existing training loop: loads the global weights before each round, and uploads the result after it."""
 
 from __future__ import annotations
 
@@ -9,19 +9,46 @@ from typing import Any
 from torch import nn
 from torch.utils.data import default_collate
 
+from starling.launcher import BinaryProcess
 from starling.model import Metric, Unsupported
-from starling.program import Program
 from starling.torch.adapter import Adapter, Measure
-from starling.torch.data import Collate, Data, DataSets, Loading
-from starling.torch.metrics import means, told
+from starling.torch.data import Collate, Data, DataSets, LoaderSettings
+from starling.torch.metrics import format_metrics, means
 from starling.wire import Json, Responder, finite
 
 
 class Own(Adapter):
-    """Module that a loop around :func:`rounds` trains.
+    """Wraps a module that you train with your own loop. Pass it to `rounds`.
 
-    The loop may tell two things: `steps`, the number of steps of a round, by which some algorithms weigh workers, and
-    `loss`, the mean loss over the steps of this round, which the run's metrics show as the training loss.
+    Args:
+        module: The module that the loop trains.
+        examples: The number of local training examples, which weights this worker in the average.
+        test: The held-out data set for evaluation.
+        measure: A function `measure(model, batch)` that returns metrics, as for `Torch`. Without it, this worker does
+            not evaluate.
+        collate_fn: Combines a list of test examples into a batch.
+        test_batch: The batch size for evaluation.
+        **loader: Keyword arguments for the `DataLoader` of the test data, such as `num_workers`.
+
+    Attributes:
+        steps: The number of steps per round, which some algorithms use to weight workers. The loop may set it.
+        loss: The mean loss of the current round, which is reported as the training loss. The loop may set it in each
+            round.
+
+    Raises:
+        TypeError: If `test` is not an indexable data set, or `loader` sets the batch size or order.
+        ValueError: If the module has no trainable parameters, or has lazy or complex ones.
+
+    Example:
+        >>> import torch
+        >>> from starling.torch import Own
+        >>> net, x = torch.nn.Linear(4, 1), torch.randn(100, 4)
+        >>> optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+        >>> own = Own(net, examples=len(x))
+        >>> for _ in own.alone(rounds=3):  # In a federation: `for _ in rounds(own, ...)`.
+        ...     optimizer.zero_grad()
+        ...     net(x).square().mean().backward()
+        ...     optimizer.step()
     """
 
     def __init__(
@@ -35,8 +62,7 @@ class Own(Adapter):
         test_batch: int = 256,
         **loader: Any,
     ) -> None:
-        """`examples` is the number of training examples; the others are as for :class:`starling.torch.Torch`."""
-        super().__init__(module, DataSets((), test), Loading(collate_fn, loader), measure, test_batch=test_batch)
+        super().__init__(module, DataSets((), test), LoaderSettings(collate_fn, loader), measure, test_batch=test_batch)
         self.steps: int | None = None
         self.loss: float | None = None
         self._examples = examples
@@ -50,56 +76,86 @@ class Own(Adapter):
 
     def data(self, client: int | None, split: str) -> Any:
         if split == "train":
-            raise Unsupported("the training data are those of a loop of its own")
+            raise Unsupported("the training data is not available, because the model uses a custom training loop")
         return super().data(client, split)
 
     def bind(self, parts: Mapping[str, memoryview]) -> None:
-        self.weights.bind(parts, may_share=False)  # The loop may move the module, or keep it.
+        self.weights.bind(parts, may_share=False)  # The loop may move the module or use it afterwards.
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
-        self.weights.find_again()
+        self.weights.refresh()
         return super().evaluate(client, split, examples)
 
     def begin(self) -> None:
-        """Gives the module the weights of a round."""
-        self.loss = None  # That of the last round says nothing about this one.
-        self.weights.find_again()
+        """Loads the global weights into the module. `rounds` calls this at the start of each round."""
+        self.loss = None  # Discards the loss of the previous round.
+        self.weights.refresh()
         self.weights.load()
 
     def finish(self) -> Json:
-        """Takes the module's weights as those after the round."""
-        self.weights.find_again()
+        """Writes the module's weights to shared memory. `rounds` calls this at the end of each round.
+
+        Returns:
+            The `steps` and `loss` to report to the binary.
+        """
+        self.weights.refresh()
         self.weights.store()
         return {"steps": self.steps, **({} if self.loss is None else {"loss": finite(self.loss)})}
 
     def alone(self, rounds: int = 1) -> Iterator[Json]:
-        """Rounds without a federation, for `for round in own.alone(3)`: prints the metrics after each."""
+        """Replaces `rounds` for a local test without a federation, and prints the test metrics after each round.
+
+        Args:
+            rounds: The number of rounds.
+
+        Yields:
+            A dictionary with the key `round`, counted from 0.
+        """
         for number in range(rounds):
             yield {"round": number}
             if self._measure is not None and self.data(None, "held_out") is not None:
-                print(f"round {number + 1}: {told(means(self._measured(None, 'held_out')))}", flush=True)
+                metrics = means(self._evaluate_module(None, "held_out"))
+                print(f"round {number + 1}: {format_metrics(metrics)}", flush=True)
 
 
-# Program of the last loop. A notebook keeps a loop alive that an exception ended, and its program with it.
-_last: Program | None = None
+# The binary of the previous loop. A notebook keeps a generator alive after an exception, and so also its binary.
+_last: BinaryProcess | None = None
 
 
 def rounds(own: Own, *, command: Sequence[str] = ("starling", "worker"), **flags: Any) -> Iterator[Json]:
-    """Rounds of a federation, for `for round in rounds(own)`: the body is the local training of each.
+    """Runs this process as a federated worker, and yields once for each round of local training.
 
-    At its top the module has the round's weights, and its weights go back at its end. Parameters stay the objects that
-    they are, so that an optimiser or a trainer made before the loop keeps its moments and its schedule. `round` has the
-    keys `round` and `lr`. `flags` are those of the command: ``name="site-3"`` is `--name=site-3`.
+    At the start of the loop body, the module holds the round's global weights. At the end of the body, its weights are
+    uploaded. Parameters are updated in place, so an optimiser or trainer that was created before the loop keeps its
+    state and its learning rate schedule.
+
+    Args:
+        own: The wrapped module.
+        command: The command to start, as for `starling.work`.
+        **flags: Command-line flags, as for `starling.work`. For example, `name="site-3"` becomes `--name=site-3`.
+
+    Yields:
+        A dictionary with the keys `round` (the round number) and `lr` (the run's learning rate for that round).
+
+    Raises:
+        FileNotFoundError: If the `starling` binary is not installed.
+        SystemExit: If the binary fails.
+
+    Example:
+        >>> from starling.torch import Own, rounds
+        >>> own = Own(net, examples=len(train))  # doctest: +SKIP
+        >>> for _ in rounds(own, name="site-3", coordinator="https://fl.example.org:7077"):  # doctest: +SKIP
+        ...     train_one_epoch(net)
     """
     global _last
     if _last is not None:
-        _last.leave()
-    with closing(own), Program(command, flags) as program:
-        _last = program
-        responder = Responder(own, program.line, is_child=program.is_parent)
+        _last.stop()
+    with closing(own), BinaryProcess(command, flags) as binary:
+        _last = binary
+        responder = Responder(own, binary.connection, is_child=binary.is_parent)
         while True:
-            with program.interruptible():
-                fit = responder.serve(left="fit")
+            with binary.interruptible():
+                fit = responder.serve(until="fit")
             if fit is None:
                 break
             own.begin()

@@ -1,7 +1,8 @@
-"""Metrics as sums and weights.
+"""Evaluation metrics, represented as `(sum, count)`.
 
-The coordinator adds both over all workers and divides once, so that a federation's accuracy is that of all its
-examples. A third element, `sqrt` or `exp`, is applied after the division: for a root mean square error or a perplexity.
+The coordinator adds the sums and counts of all workers and divides once, so a federation's accuracy is the accuracy
+over all its examples. An optional third element, `sqrt` or `exp`, is applied after the division, to give a root mean
+square error or a perplexity.
 """
 
 from __future__ import annotations
@@ -15,59 +16,61 @@ import torch
 from torch import nn
 
 from starling.model import Failure, Metric
-from starling.torch.data import Batches, Reader, generators_kept
+from starling.torch.data import Batches, BatchReader, preserve_generators
 
-# Gives pairs of a sum and a weight, by name, for a batch and its number of examples.
+# Takes a batch and its number of examples, and returns each metric by name as `(sum, count)`.
 MeasureBatch = Callable[[Any, int], Mapping[str, Any]]
-Curve = Literal["sqrt", "exp"]
+Transform = Literal["sqrt", "exp"]
 
 
-class Sums:
-    """Metrics of the batches so far."""
+class MetricSums:
+    """Accumulates metrics over batches."""
 
     def __init__(self) -> None:
         self._sums: dict[str, tuple[float, float]] = {}
-        self._curves: dict[str, Curve] = {}
+        self._transforms: dict[str, Transform] = {}
 
     def add(self, measured: Mapping[str, Any]) -> None:
-        """Adds what `measure` gave for one batch."""
+        """Adds the result of `measure` for one batch."""
         for name, ratio in measured.items():
             if not isinstance(ratio, tuple | list) or len(ratio) not in (2, 3):
-                raise Failure(f"`measure` gives no pair for `{name}`; expected its sum and how many it is of")
+                raise Failure(f"`measure` did not return a pair for `{name}`; expected (sum, count)")
             if len(ratio) == 3:
                 if ratio[2] not in ("sqrt", "exp"):
                     raise Failure(f"the third element of `{name}` is {ratio[2]!r}; expected 'sqrt' or 'exp'")
-                self._curves[name] = ratio[2]
+                self._transforms[name] = ratio[2]
             total, weight = self._sums.get(name, (0.0, 0.0))
             self._sums[name] = (total + float(ratio[0]), weight + float(ratio[1]))
 
     def metrics(self) -> dict[str, Metric]:
-        """Sum, weight and curve of each metric."""
+        """Returns the sum, the count and the optional transform of each metric."""
         return {
-            name: (total, weight, self._curves[name]) if name in self._curves else (total, weight)
+            name: (total, weight, self._transforms[name]) if name in self._transforms else (total, weight)
             for name, (total, weight) in self._sums.items()
         }
 
 
-def measured(module: nn.Module, batches: Batches, reader: Reader, measure: MeasureBatch) -> dict[str, Metric]:
-    """Metrics of a module over all batches; its mode and the shared generators stay as they were."""
+def evaluate_batches(
+    module: nn.Module, batches: Batches, reader: BatchReader, measure: MeasureBatch
+) -> dict[str, Metric]:
+    """Evaluates a module on all batches, and preserves its training mode and the global random generators."""
     device = next(module.parameters()).device
-    sums = Sums()
-    with _evaluating(module), generators_kept():
+    sums = MetricSums()
+    with _evaluating(module), preserve_generators():
         reader.announce(batches)
         for number in range(len(batches)):
             sums.add(measure(reader.batch(number, device), len(batches.examples[number])))
-    reader.announce(Batches([], [], 0))  # Keeps no batch in memory.
+    reader.announce(Batches([], [], 0))  # Frees the cached batch.
     return sums.metrics()
 
 
 def means(metrics: Mapping[str, Metric]) -> dict[str, float]:
-    """Values that a federation of this one worker would show."""
+    """Returns the final value of each metric: the sum divided by the count, then transformed."""
     return {name: _mean(*ratio) for name, ratio in metrics.items()}
 
 
-def told(found: Mapping[str, float]) -> str:
-    """Metrics as one line of text."""
+def format_metrics(found: Mapping[str, float]) -> str:
+    """Formats metrics as one line of text."""
     return ", ".join(f"{name} {mean:.4g}" for name, mean in found.items())
 
 
@@ -83,9 +86,11 @@ def _evaluating(module: nn.Module) -> Iterator[None]:
             part.training = is_training
 
 
-def _mean(total: float, weight: float, curve: Curve | None = None) -> float:
+def _mean(total: float, weight: float, transform: Transform | None = None) -> float:
     mean = total / weight if weight else math.nan
-    if curve is None:
+    if transform is None:
         return mean
-    apply = torch.sqrt if curve == "sqrt" else torch.exp  # Neither stops at a negative or a large number.
+    apply = (
+        torch.sqrt if transform == "sqrt" else torch.exp
+    )  # Unlike `math`, these do not raise on negative or huge input.
     return float(apply(torch.tensor(mean, dtype=torch.float64)))

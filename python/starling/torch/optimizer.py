@@ -1,4 +1,4 @@
-"""Optimiser of one's own for the local steps, such as AdamW for a transformer."""
+"""Support for a user-supplied optimiser in the local steps, such as AdamW for a transformer."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from torch.optim import Optimizer
 MakeOptimizer = Callable[[list[nn.Parameter]], Optimizer]
 
 
-class Stepper:
-    """An optimiser whose moments last from round to round.
+class CustomOptimizer:
+    """Wraps a PyTorch optimiser whose state persists between rounds.
 
-    It moves parameters in half precision by copies in single precision, so that no step is lost to rounding.
+    Parameters in other precisions are updated through float32 master copies, so small steps are not lost to rounding.
     """
 
     def __init__(self, make: MakeOptimizer, trained: list[Tensor]) -> None:
         self._trained = trained
-        self._masters = [p if _is_single(p) else nn.Parameter(p.detach().float()) for p in trained]
+        self._masters = [p if _is_float32(p) else nn.Parameter(p.detach().float()) for p in trained]
         self._optimizer = make(self._masters)  # type: ignore[arg-type]
-        # The learning rate is the run's; groups with another one keep their ratio to it.
+        # The run sets the learning rate. Parameter groups with their own rate keep their ratio to the default rate.
         usual = self._optimizer.defaults.get("lr") or 1.0
         self._ratios = [group["lr"] / usual for group in self._optimizer.param_groups]
 
     def begin(self, weights: list[Tensor], lr: float) -> None:
-        """Starts a round from weights in single precision."""
+        """Starts a round from the given float32 weights and learning rate."""
         with torch.no_grad():
             for master, place in zip(self._masters, weights, strict=True):
                 master.copy_(place)
@@ -34,7 +34,7 @@ class Stepper:
             group["lr"] = lr * ratio
 
     def step(self) -> None:
-        """Moves the parameters by their gradients."""
+        """Updates the parameters from their gradients."""
         halves = [(p, master) for p, master in zip(self._trained, self._masters, strict=True) if p is not master]
         for p, master in halves:
             master.grad = None if p.grad is None else p.grad.float()
@@ -44,11 +44,11 @@ class Stepper:
                 p.copy_(master)
 
     def finish(self, weights: list[Tensor]) -> None:
-        """Writes the round's last weights."""
+        """Copies the final weights of the round to `weights`."""
         with torch.no_grad():
             for place, master in zip(weights, self._masters, strict=True):
                 place.copy_(master)
 
 
-def _is_single(p: Tensor) -> bool:
+def _is_float32(p: Tensor) -> bool:
     return p.dtype == torch.float32

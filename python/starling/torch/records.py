@@ -1,4 +1,4 @@
-"""The records of a DP-SGD batch, each loaded and collated alone, with random draws of its own.
+"""The records of a DP-SGD batch. Each is loaded and collated alone, with its own random seed.
 
 Collating records together would let one change the others, through padding, MixUp or a time-major layout.
 """
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from starling.model import Failure, Unsupported
-from starling.torch.data import Batches, IsolatedLoading, Loading, Order, Reader, map_leaves
+from starling.torch.data import Batches, BatchReader, BatchSpec, IsolatedLoaderSettings, LoaderSettings, map_leaves
 
 # Mixed into the seeds of older binaries, which are derived from the run's public seed.
 PROCESS_SECRET = os.urandom(32)
@@ -35,7 +35,7 @@ class RecordBatches(Batches):
         super().__init__(data, [[record] for record in records], seed)
         self._secret = secret
 
-    def orders(self, first: int) -> list[Order]:
+    def specs(self, first: int) -> list[BatchSpec]:
         return [(example, self.record_seed("data", example[0])) for example in self.examples[first:]]
 
     def record_seed(self, purpose: str, record: int) -> int:
@@ -51,9 +51,9 @@ class RecordBatches(Batches):
 class RecordReader:
     """Loads records with the user's `DataLoader` settings."""
 
-    def __init__(self, loading: Loading) -> None:
+    def __init__(self, loading: LoaderSettings) -> None:
         self._loading = loading
-        self._reader = Reader(IsolatedLoading(loading))
+        self._reader = BatchReader(IsolatedLoaderSettings(loading))
 
     def check_repeatable(self, records: RecordBatches, device: torch.device) -> None:
         """Loads the first record before and after two others, in the same loader process.
@@ -88,7 +88,7 @@ class RecordReader:
     def close(self) -> None:
         """Ends the loader's processes, and forgets the state of the data set."""
         self._reader.close()
-        self._reader = Reader(IsolatedLoading(self._loading))
+        self._reader = BatchReader(IsolatedLoaderSettings(self._loading))
 
     def _load(self, position: int, device: torch.device) -> Any:
         try:

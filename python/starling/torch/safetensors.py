@@ -1,4 +1,4 @@
-"""The safetensors format: the length of a header, the header as JSON, and the tensors without gaps."""
+"""A dependency-free safetensors codec. A file is a header length, a JSON header and the contiguous tensor data."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ NAMES = {dtype: name for name, dtype in TYPES.items()}
 
 
 def encode(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bytearray:
-    """Content of a file; equal tensors in equal order give equal bytes."""
+    """Serialises tensors and metadata. The same tensors in the same order always give the same bytes."""
     header: dict[str, object] = {"__metadata__": dict(metadata)}
-    # The widest first, so that every tensor is aligned.
+    # The widest element types come first, so that every tensor is aligned.
     ordered = sorted(tensors.items(), key=lambda named: -named[1].element_size())
     end = 0
     for name, tensor in ordered:
@@ -49,15 +49,15 @@ def encode(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bytear
 
 
 def decode(content: bytearray) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Tensors, which are views of the content, and metadata. A `ValueError` says what is damaged."""
+    """Returns the tensors, as views of `content`, and the metadata. Raises `ValueError` if the file is damaged."""
     if len(content) < 8:
-        raise ValueError("it is no safetensors file: it has no header")
+        raise ValueError("not a safetensors file: it has no header")
     (length,) = struct.unpack("<Q", content[:8])
     if length > len(content) - 8:
-        raise ValueError(f"it is no whole safetensors file: its header should have {length} bytes")
+        raise ValueError(f"not a complete safetensors file: its header should have {length} bytes")
     header = json.loads(content[8 : 8 + length])
     if not isinstance(header, dict):
-        raise ValueError("it is no safetensors file: its header is no JSON object")
+        raise ValueError("not a safetensors file: its header is not a JSON object")
     metadata = header.pop("__metadata__", {})
     data = memoryview(content)[8 + length :]
     return {name: _tensor(data, name, entry) for name, entry in header.items()}, metadata
@@ -68,7 +68,7 @@ def _tensor(data: memoryview, name: str, entry: Any) -> Tensor:
     if dtype is None:
         raise ValueError(f"tensor `{name}` is {entry['dtype']}, expected one of {', '.join(TYPES)}")
     if not 0 <= begin <= end <= len(data) or end - begin != math.prod(shape) * dtype.itemsize:
-        raise ValueError(f"tensor `{name}` of the shape {shape} lies at {begin} to {end} of {len(data)} bytes")
+        raise ValueError(f"tensor `{name}` of shape {shape} has invalid offsets {begin} to {end} in {len(data)} bytes")
     if begin == end:
         return torch.empty(shape, dtype=dtype)
     return torch.frombuffer(data[begin:end], dtype=dtype).reshape(shape)

@@ -1,8 +1,8 @@
-"""The tensors of a module that travel, as one flat vector.
+"""Maps a module's federated tensors to one flat vector in shared memory.
 
-Trained parameters come first, each once whatever shares it, then the statistics that the forward pass keeps. Frozen
-parameters stay where they are: a fingerprint shows whether they are the same everywhere. On a CPU the module's tensors
-are views of the memory that the binary shares, so that a step copies no weights.
+Trained parameters come first, with tied parameters included once. Floating-point buffers, such as running statistics,
+follow. Frozen parameters are not uploaded, and a fingerprint checks that they are identical on all workers. On a CPU,
+the module's tensors are views of the shared memory, so a step copies no weights.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from torch import Tensor, nn
 from starling import model
 from starling.model import Failure
 
-# Values of a frozen tensor that its fingerprint covers: enough against slips, not against attackers.
+# The number of values sampled for a frozen tensor's fingerprint. This detects mistakes, not attacks.
 FINGERPRINT_VALUES = 1024
 
 
 class Weights:
-    """What of a module travels, and its way to and from the shared memory."""
+    """A module's federated tensors, with methods that copy them to and from shared memory."""
 
     vectors: dict[str, Tensor]
 
@@ -35,120 +35,122 @@ class Weights:
         if not self.trained:
             raise ValueError("nothing to train: no parameter of the model has `requires_grad`")
         if not all(p.is_floating_point() for p in self.trained):
-            raise ValueError("complex parameters cannot travel; keep real and imaginary parts as parameters")
+            raise ValueError("complex parameters are not supported; store real and imaginary parts separately")
         # peft keeps the untrained original of a layer that it trains, and never uses it.
         unused = ".original_module."
         self.frozen = [(name, p) for name, p in parameters if not p.requires_grad and unused not in name]
         self.buffer_names, self.buffers = _split(_statistics(module))
         self.trained_size = sum(p.numel() for p in self.trained)
-        self.size = sum(part.numel() for part in self.moving)
+        self.size = sum(part.numel() for part in self.federated)
         self._first: Tensor | None = None
 
     @property
-    def moving(self) -> list[Tensor]:
-        """Tensors of the module in their order in the flat vector."""
+    def federated(self) -> list[Tensor]:
+        """The trained parameters and the buffers, in the order of the flat vector."""
         return [*self.trained, *self.buffers]
 
     @property
-    def trained_places(self) -> list[Tensor]:
-        """Trained parameters in the memory, in single precision."""
-        return self.places[: len(self.trained)]
+    def trained_views(self) -> list[Tensor]:
+        """The float32 views of the trained parameters in shared memory."""
+        return self.views[: len(self.trained)]
 
     @property
     def device(self) -> torch.device:
-        """Where the module is now: a loop of one's own may have moved it."""
+        """The module's current device. A custom training loop may have moved the module."""
         return self.trained[0].device
 
     def tensors(self) -> list[model.Tensor]:
-        """Names and shapes in their order in the flat vector."""
+        """Returns the name, shape and kind of each tensor, in the order of the flat vector."""
         trained = [model.Tensor(name, tuple(p.shape)) for name, p in zip(self.names, self.trained, strict=True)]
         buffers = zip(self.buffer_names, self.buffers, strict=True)
         return trained + [model.Tensor(name, tuple(b.shape), "buffer") for name, b in buffers]
 
     def fingerprints(self) -> list[tuple[str, str]]:
-        """Name and fingerprint of each frozen parameter."""
+        """Returns the name and fingerprint of each frozen parameter."""
         return [(name, _fingerprint(p.detach())) for name, p in self.frozen]
 
     def bind(self, parts: Mapping[str, memoryview], *, may_share: bool = True) -> None:
-        """Takes the memory that the binary shares, and lays the module's tensors into it where that is possible."""
+        """Attaches to the shared memory and, where possible, makes the module's tensors views of it."""
         self.vectors = {name: torch.frombuffer(part, dtype=torch.float32) for name, part in parts.items()}
         self.flat, flat_gradient = self.vectors["weights"], self.vectors["gradient"]
         if len(self.flat) < self.size or len(flat_gradient) < self.trained_size:
             text = f"{len(self.flat)} scalars of memory for weights and {len(flat_gradient)} for their gradient"
             raise Failure(f"{text}; the model has {self.size}, {self.trained_size} of them trained", "protocol")
-        self.places = list(_views(self.flat, self.moving))
+        self.views = list(_views(self.flat, self.federated))
         self.gradients = list(_views(flat_gradient, self.trained))
         if self._first is None:
             self._first = self._flat_copy()
-        is_alike = all(part.device.type == "cpu" and part.dtype == torch.float32 for part in self.moving)
+        is_alike = all(part.device.type == "cpu" and part.dtype == torch.float32 for part in self.federated)
         self._is_shared = may_share and is_alike
         if self._is_shared:
             self.load()
 
-    def find_again(self) -> None:
-        """Looks the tensors up by name: moving a module to a device replaces its buffers, and so do some layers."""
+    def refresh(self) -> None:
+        """Looks up the tensors by name again, because moving a module replaces its buffers, and so do some layers."""
         parameters = {plain_name(name): p for name, p in self._module.named_parameters()}
         buffers = {plain_name(name): buffer for name, buffer in self._module.named_buffers()}
         self.trained = [parameters[name] for name in self.names]
         self.buffers = [buffers[name] for name in self.buffer_names]
 
     def reset(self) -> None:
-        """Writes the weights that the module had before it was bound to the memory."""
+        """Writes the initial weights to shared memory. By default, they are the module's weights at
+        the first `bind`.
+        """
         if self._first is not None:
             self.flat[: self.size].copy_(self._first)
 
-    def begin_as(self, module: nn.Module) -> None:
-        """Takes the first weights of another module of the same kind."""
+    def set_initial(self, module: nn.Module) -> None:
+        """Uses the weights of another module with the same architecture as the initial weights."""
         self._first = Weights(module)._flat_copy()
 
     def _flat_copy(self) -> Tensor:
-        return torch.cat([part.detach().flatten().float().cpu() for part in self.moving])
+        return torch.cat([part.detach().flatten().float().cpu() for part in self.federated])
 
     def load(self) -> None:
-        """Gives the module the weights in the memory."""
+        """Loads the weights from shared memory into the module."""
         if not self._is_shared:
-            _copy(self.moving, self.places)
+            _copy(self.federated, self.views)
             return
-        for part, place in zip(self.moving, self.places, strict=True):
-            if part.data_ptr() != place.data_ptr():  # A layer that limits its weights may put others in their place.
+        for part, place in zip(self.federated, self.views, strict=True):
+            if part.data_ptr() != place.data_ptr():  # A layer that constrains its weights may have replaced them.
                 part.data = place
 
     def on_device(self, name: str) -> list[Tensor]:
-        """A vector of the memory by tensors, where the module computes: the memory itself on a CPU."""
+        """Returns a shared vector as one tensor per parameter, on the module's device. On a CPU these are views."""
         return [place.to(self.device) for place in _views(self.vectors[name], self.trained)]
 
-    def use(self, values: list[Tensor]) -> None:
-        """Gives the module trained weights in single precision, which it shares if they are of its own kind."""
+    def set_trained(self, values: list[Tensor]) -> None:
+        """Sets the trained parameters to float32 values. Parameters that are float32 share the values' storage."""
         for p, value in zip(self.trained, values, strict=True):
             if p.dtype != value.dtype:
                 p.data.copy_(value)
             elif p.data_ptr() != value.data_ptr():
                 p.data = value
 
-    def keep(self, name: str, values: list[Tensor]) -> None:
-        """Writes values by tensors to a vector of the memory."""
+    def store_vector(self, name: str, values: list[Tensor]) -> None:
+        """Writes one tensor per parameter to a vector in shared memory."""
         for place, value in zip(_views(self.vectors[name], self.trained), values, strict=True):
             if place.data_ptr() != value.data_ptr():
                 place.copy_(value)
 
     def new_gradients(self) -> list[Tensor]:
-        """The gradients that the backward pass left, which the caller may change."""
+        """Returns the float32 gradients of the last backward pass. The caller may modify them."""
         parts = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in self.trained]
         return [part.float() for part in parts]
 
     def store(self) -> None:
-        """Writes the module's weights and statistics to the memory."""
+        """Writes the module's parameters and buffers to shared memory."""
         if not self._is_shared:
-            _copy(self.places, self.moving)
+            _copy(self.views, self.federated)
 
     def store_buffers(self) -> None:
-        """Writes the module's statistics to the memory."""
-        for buffer, place in zip(self.buffers, self.places[len(self.trained) :], strict=True):
+        """Writes the module's buffers to shared memory."""
+        for buffer, place in zip(self.buffers, self.views[len(self.trained) :], strict=True):
             if buffer.data_ptr() != place.data_ptr():
                 _copy([place], [buffer])
 
     def store_gradients(self) -> None:
-        """Writes the gradients that the backward pass left, zeros where it left none."""
+        """Writes the gradients of the last backward pass to shared memory, with zeros for unused parameters."""
         for place, p in zip(self.gradients, self.trained, strict=True):
             if p.grad is None:
                 place.zero_()
@@ -157,12 +159,12 @@ class Weights:
 
 
 def plain_name(name: str) -> str:
-    """A tensor's name without the word that `torch.compile` adds: another worker may do without it."""
+    """Removes the prefix that `torch.compile` adds to a name, because other workers may not compile the model."""
     return name.replace("_orig_mod.", "")
 
 
 def _statistics(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Buffers that can be averaged: integers cannot, nor can a mask of infinities."""
+    """Yields the persistent buffers that can be averaged. This excludes integers and masks that contain infinities."""
     kept = module.state_dict().keys()
     for name, buffer in module.named_buffers():
         if name in kept and buffer.is_floating_point() and buffer.isfinite().all():
@@ -188,7 +190,7 @@ def _copy(to: list[Tensor], source: list[Tensor]) -> None:
 
 
 def _fingerprint(part: Tensor) -> str:
-    """CRC-32 of the shape and of values from all over the tensor."""
+    """Returns the CRC-32 of a tensor's shape and of evenly spaced values."""
     flat = part.reshape(-1)
     some = flat[:: max(1, flat.numel() // FINGERPRINT_VALUES)].float().cpu()
     shape = zlib.crc32(str(list(part.shape)).encode())

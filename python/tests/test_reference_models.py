@@ -1,4 +1,4 @@
-"""A loss that looks at the weights that the run's algorithm shows."""
+"""Losses that use the reference models provided by the run's algorithm."""
 
 import copy
 import json
@@ -40,7 +40,7 @@ def test_a_loss_looks_at_the_weights_that_an_algorithm_shows():
     assert all(module.training for module in net.modules()), "the shown model is none that is trained"
 
     x, y = torch.stack([data[k][0] for k in range(10)]), torch.tensor([data[k][1] for k in range(10)])
-    # Its statistics are those of the trained one, which this batch has moved.
+    # The reference model shares the trained model's statistics, which this batch has updated.
     moved = copy.deepcopy(fresh).train()
     moved(x)
     teacher.load_state_dict({**teacher.state_dict(), **dict(moved.named_buffers())})
@@ -51,7 +51,7 @@ def test_a_loss_looks_at_the_weights_that_an_algorithm_shows():
     assert abs(told - float(expected.detach())) < 1e-5
     torch.testing.assert_close(binary.gradient[: binary.trained], gradient, atol=1e-6, rtol=0)
 
-    # An evaluation compares the measured model with itself.
+    # In an evaluation, the reference model is the evaluated model itself.
     total, count = binary.ask("evaluate", client=None, split="held_out")["metrics"]["loss"]
     images, classes = torch.stack([x for x, _ in data]), torch.tensor([y for _, y in data])
     assert abs(total / count - F.cross_entropy(net.eval()(images), classes).item()) < 1e-5
@@ -62,7 +62,7 @@ def test_what_is_not_shown_or_not_looked_at_is_said():
     data, net = made()
     binary = Binary.over(Torch(net, near_the_received, data)).open()
     binary.announce(list(range(10)))
-    with pytest.raises(Refused, match=r"looks at `seen.received`, which the run's algorithm does not show"):
+    with pytest.raises(Refused, match=r"uses `seen.received`, which the run's algorithm does not provide"):
         binary.ask("gradient", batch=0)
     binary.close()
     binary = Binary.over(Torch(net, lambda model, batch: F.cross_entropy(model(batch[0]), batch[1]), data))

@@ -1,4 +1,4 @@
-"""PyTorch models that train by the run's algorithm: loss and gradient of a batch at the weights in the memory."""
+"""`Torch`, which computes losses and gradients of a PyTorch module for the run's algorithm."""
 
 from __future__ import annotations
 
@@ -16,24 +16,63 @@ from torch.utils.data import default_collate
 from starling import model
 from starling.model import Failure, Metric, Options, Report, Unsupported
 from starling.torch.adapter import Adapter, MakeModule, Measure
-from starling.torch.clipped import Clipper, RecordGradients
-from starling.torch.data import Batches, Collate, Data, DataSets, Loading, Reader, seed_generators
-from starling.torch.metrics import means, told
-from starling.torch.optimizer import MakeOptimizer, Stepper
+from starling.torch.clipping import Clipper, RecordGradients
+from starling.torch.data import Batches, BatchReader, Collate, Data, DataSets, LoaderSettings, seed_generators
+from starling.torch.local_steps import LocalSteps
+from starling.torch.metrics import format_metrics, means
+from starling.torch.optimizer import CustomOptimizer, MakeOptimizer
 from starling.torch.reachable import Reachable
 from starling.torch.records import PROCESS_SECRET, RecordBatches, RecordReader
-from starling.torch.shown import SHOW, Seen, looks
+from starling.torch.reference_models import SHOW, ReferenceModels, takes_reference_models
 from starling.torch.state import Snapshot
-from starling.torch.walk import Walk
 from starling.torch.weights import plain_name
 
 Loss = Callable[..., Tensor]
-# Records that may fail before the first usable one, as in the trial of the binary.
+# The number of records that may fail before the first usable one. It matches the binary's own DP-SGD trial.
 TRIAL_RECORDS = 64
 
 
 class Torch(Adapter):
-    """Module, its loss and its data, trained by the algorithm of each run."""
+    """Wraps a PyTorch module, its loss and its data for `starling.work` or `starling.simulate`.
+
+    The run file chooses the algorithm, the batch size and the learning rate. Parameters with `requires_grad` and
+    floating-point buffers, such as BatchNorm's statistics, are uploaded. Frozen parameters are only checked by hash.
+
+    Args:
+        module: The module, or a function that builds it from the run's `[model.options]` dictionary. The function is
+            called for each run with seeded random generators, so all workers start from the same weights.
+        loss: A function `loss(model, batch)` that returns the mean loss of the batch as a scalar tensor. If it takes a
+            third argument `seen`, it can call `seen.NAME(x)` to run a reference model that the algorithm provides with
+            `Plan(show=...)`.
+        train: The training data: any indexable data set with a length. For a simulation, it can also be a function from
+            the client index to a data set.
+        test: The held-out data for evaluation, in the same form as `train`.
+        measure: A function `measure(model, batch)` that returns each metric by name as `(sum, count)`. An optional
+            third element, `"sqrt"` or `"exp"`, is applied to the final ratio. The loss is always reported.
+        optimizer: A function that builds a PyTorch optimiser from a list of parameters. It only works with algorithms
+            that do not modify the local steps, such as FedAvg. The run sets the learning rate.
+        device: The device to move the module to, such as `"cuda"`. By default the module is not moved.
+        collate_fn: Combines a list of examples into a batch.
+        test_batch: The batch size for evaluation.
+        **loader: Other keyword arguments for `DataLoader`, such as `num_workers` and `pin_memory`.
+
+    Raises:
+        TypeError: If `train` or `test` is a `DataLoader` or has no length, or `loader` sets the batch size or order.
+        ValueError: If the module has no trainable parameters, or has lazy or complex ones.
+
+    Example:
+        >>> import torch
+        >>> from starling.torch import Torch
+        >>> x = torch.randn(200, 4)
+        >>> data = torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
+        >>> def loss(model, batch):
+        ...     return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+        >>> def measure(model, batch):
+        ...     return {"accuracy": ((model(batch[0]).argmax(1) == batch[1]).sum(), len(batch[1]))}
+        >>> model = Torch(torch.nn.Linear(4, 2), loss, train=data, measure=measure)
+        >>> metrics = model.alone(rounds=1)
+        round 1: training loss ...; train: accuracy ..., loss ...
+    """
 
     # The state of the module and the loss before they saw any record.
     _first_state: Snapshot | None
@@ -52,26 +91,16 @@ class Torch(Adapter):
         test_batch: int = 256,
         **loader: Any,
     ) -> None:
-        """Checks what can be checked before anybody joins.
-
-        `module` is a module or a function from the run's `[model.options]`, a dictionary, to one. `loss(model, batch)`
-        is the mean over the batch; with a third argument it also gets the models that the run's algorithm shows
-        (:mod:`starling.torch.shown`). `measure(model, batch)` gives sums and how many they are of, by name; a third
-        element `"sqrt"` or `"exp"` is applied to their ratio. The loss is measured anyway. `train` and `test` are data
-        sets or, for simulations, functions from a client's number to one. `optimizer` makes an optimiser of a list of
-        parameters, for the algorithms that need nothing inside the local steps. `loader` is what `DataLoader` takes:
-        `num_workers`, `pin_memory` and so on.
-        """
         self._loss, self._make_optimizer = loss, optimizer
-        self._looks = looks(loss)
-        # Layers that mix examples; those of a module that is still to be made are not known yet.
-        self._mixing: dict[str, nn.Module] = {}
-        # Whether the last batch was taken without their statistics.
-        self._is_mixing_off = False
-        self._stepper: Stepper | None = None
+        self._takes_references = takes_reference_models(loss)
+        # BatchNorm layers, which mix the examples of a batch. Empty until the module has been built.
+        self._batch_norms: dict[str, nn.Module] = {}
+        # Whether those layers were in evaluation mode for the last batch.
+        self._is_batch_norm_off = False
+        self._custom_optimizer: CustomOptimizer | None = None
         self._record_gradients: RecordGradients | None = None
-        loading = Loading(collate_fn, loader)
-        self._reader, self._record_reader = Reader(loading), RecordReader(loading)
+        loading = LoaderSettings(collate_fn, loader)
+        self._reader, self._record_reader = BatchReader(loading), RecordReader(loading)
         # Whether the binary has announced private steps, whose seeds are secret.
         self._is_private = False
         super().__init__(module, DataSets(train, test), loading, measure, test_batch=test_batch, device=device)
@@ -80,10 +109,10 @@ class Torch(Adapter):
     def can(self) -> Sequence[str]:
         if self._make_optimizer is not None:
             return ["batches", "fit", "evaluate"]
-        return ["batches", "gradient", "run", "evaluate", *([] if self._mixing else ["clipped_gradient"])]
+        return ["batches", "gradient", "run", "evaluate", *([] if self._batch_norms else ["clipped_gradient"])]
 
     def open(self, options: Options, seed: int, threads: int) -> Sequence[model.Tensor]:
-        self._stepper = None  # The moments are those of another run.
+        self._custom_optimizer = None  # Discards the optimiser state of the previous run.
         self._is_private = False
         # Records that have failed in private steps; `None` once one was usable.
         self._failed_records: set[int] | None = set()
@@ -93,23 +122,23 @@ class Torch(Adapter):
             self._first_state = Snapshot(Reachable([self.module, self._loss]), exclude=self.weights.buffers)
         return tensors
 
-    def _adopt(self, module: nn.Module) -> None:
-        super()._adopt(module)
-        self._mixing = {n: m for n, m in module.named_modules() if isinstance(m, nn.modules.batchnorm._BatchNorm)}
+    def _set_module(self, module: nn.Module) -> None:
+        super()._set_module(module)
+        self._batch_norms = {n: m for n, m in module.named_modules() if isinstance(m, nn.modules.batchnorm._BatchNorm)}
         self._first_state = None
-        self._seen = Seen(self.module, self.weights)
+        self._references = ReferenceModels(self.module, self.weights)
 
     def bind(self, parts: Mapping[str, memoryview]) -> None:
-        if not self._looks and (shown := [name for name in parts if name.startswith(SHOW)]):
+        if not self._takes_references and (shown := [name for name in parts if name.startswith(SHOW)]):
             name = shown[0].removeprefix(SHOW)
-            text = f"the run's algorithm shows `{name}`, but this model's loss takes no third argument"
+            text = f"the run's algorithm provides the reference model `{name}`, but the loss takes no third argument"
             raise Unsupported(f"{text}: loss(model, batch, seen)")
         super().bind(parts)
 
     def batches(self, client: int | None, batches: list[list[int]], seed: int) -> None:
         if client is not None:
-            self._stepper = None  # The moments may be another client's, who trained in this process before.
-        self._seen.begin(is_measured=False)
+            self._custom_optimizer = None  # The optimiser state may belong to another simulated client.
+        self._references.begin(is_evaluating=False)
         self._reader.announce(Batches(self.data(client, "train"), batches, seed), read_ahead=not self._is_private)
 
     def gradient(self, batch: int, again: bool = False) -> float:
@@ -125,13 +154,13 @@ class Torch(Adapter):
 
     def clipped_gradient(self, batch: int, norm: float, layers: bool = False) -> bool:
         self._refuse_with_optimizer()
-        if self._mixing:
-            name = plain_name(next(iter(self._mixing)))
+        if self._batch_norms:
+            name = plain_name(next(iter(self._batch_norms)))
             raise Unsupported(f"`{name}` mixes the examples of a batch; use GroupNorm or LayerNorm")
         weights, announced = self.weights, self._reader.batches
         if self._first_state is not None:
             self._first_state.restore()  # An evaluation or an earlier run may have left traces of records in it.
-        weights.find_again()
+        weights.refresh()
         weights.load()
         self.module.train()
         secret = b"" if self._is_private else PROCESS_SECRET
@@ -149,7 +178,7 @@ class Torch(Adapter):
         except Exception as error:
             # The errors of single records are handled above. This one, such as a failed GPU, affects all of them.
             traceback.print_exc()
-            raise Unsupported("the model cannot compute private steps; the worker's own log says why") from error
+            raise Unsupported("the model cannot compute private steps; see the worker's log for details") from error
         for place, total in zip(weights.gradients, sums, strict=True):
             place.copy_(total)
         if failed := len(records) - clipper.added:
@@ -167,66 +196,82 @@ class Torch(Adapter):
             self._record_gradients = None
 
     def _refuse_if_all_fail(self, failed: list[int], count: int) -> None:
-        """Keeps an older binary, which does no trial of its own, from training on noise alone."""
+        """Stops an older binary, which does not test the model before DP-SGD, from training on noise alone."""
         if self._failed_records is None:
             return
         self._failed_records.update(failed)
         if len(self._failed_records) >= min(TRIAL_RECORDS, count):
-            raise Unsupported("no record gives a usable gradient for `dp_sgd`; the worker's own log says why")
+            raise Unsupported("no record gives a usable gradient for `dp_sgd`; see the worker's log for details")
 
     def run(self, plan: Mapping[str, Any], vectors: Sequence[str], steps: int, report: Report) -> float:
         self._refuse_with_optimizer()
         weights = self.weights
         weights.load()
-        walk = Walk(weights.on_device("weights"), plan, {name: weights.on_device(name) for name in vectors})
+        local_steps = LocalSteps(
+            weights.on_device("weights"), plan, {name: weights.on_device(name) for name in vectors}
+        )
         total = 0.0
         for step in range(steps):
-            total += walk.step(partial(self._gradient_at, walk.w, step))
+            total += local_steps.step(partial(self._gradient_at, local_steps.w, step))
             report(step + 1)
             if not math.isfinite(total):
                 break
-        for name, values in {"weights": walk.w, **walk.carried()}.items():
-            weights.keep(name, values)
+        for name, values in {"weights": local_steps.w, **local_steps.carried()}.items():
+            weights.store_vector(name, values)
         weights.store_buffers()
         return total / steps
 
     def fit(self, round: int, lr: float, report: Report) -> Mapping[str, Any]:
         if self._make_optimizer is None:
-            raise Unsupported("this model trains by the run's algorithm; it has no `optimizer` of its own")
+            raise Unsupported("this model has no `optimizer`, so the run's algorithm must take its local steps")
         weights, steps = self.weights, len(self._reader.batches)
         weights.load()
-        if self._stepper is None:
-            self._stepper = Stepper(self._make_optimizer, weights.trained)
-        self._stepper.begin(weights.trained_places, lr)
+        if self._custom_optimizer is None:
+            self._custom_optimizer = CustomOptimizer(self._make_optimizer, weights.trained)
+        self._custom_optimizer.begin(weights.trained_views, lr)
         total = 0.0
         for step in range(steps):
             total += self._backward(step, again=False)
-            self._stepper.step()
+            self._custom_optimizer.step()
             report(step + 1)
-        self._stepper.finish(weights.trained_places)
+        self._custom_optimizer.finish(weights.trained_views)
         weights.store_buffers()
         return {"steps": steps, "loss": total / steps}
 
     def evaluate(self, client: int | None, split: str, examples: Sequence[int] | None = None) -> Mapping[str, Metric]:
-        self._seen.begin(is_measured=True)
+        self._references.begin(is_evaluating=True)
         try:
             return super().evaluate(client, split, examples)
         finally:
-            self._seen.begin(is_measured=False)
+            self._references.begin(is_evaluating=False)
 
     def close(self) -> None:
         super().close()
         self._reader.close()
         self._end_private_steps()
-        self._first_state = None  # The owner may change the module before the next run.
+        self._first_state = None  # The user may change the module before the next run.
 
     def alone(
         self, rounds: int = 1, lr: float = 0.1, batch: int = 32, *, options: Options | None = None, seed: int = 0
     ) -> dict[str, float]:
-        """Trains on this worker's data with neither binary nor coordinator, and prints each round's metrics.
+        """Trains locally, without the binary or a coordinator, and prints the metrics after each round.
 
-        Steps are plain SGD, or those of the `optimizer`. An error ends it with its traceback, as in any script. The
-        module is put back afterwards; the last metrics are given back.
+        Use this to test a model before joining a federation: errors are raised with their full traceback. Each round is
+        one epoch of plain SGD, or of `optimizer` if one was given. The module's weights are restored afterwards.
+
+        Args:
+            rounds: The number of rounds.
+            lr: The learning rate.
+            batch: The batch size.
+            options: The `[model.options]` to pass to the function that builds the module.
+            seed: The seed for building the module and shuffling the data.
+
+        Returns:
+            The metrics of the last round, on the test data or, if there is none, on the training data.
+
+        Raises:
+            Failure: If a batch cannot be read, or `loss` or `measure` returns a value of the wrong form.
+            Unsupported: If `options` is given but the module is already built.
         """
         self.open(options or {}, seed, threads=0)
         self.bind({name: memoryview(bytearray(4 * self.weights.size)) for name in ("weights", "gradient")})
@@ -239,14 +284,15 @@ class Torch(Adapter):
             for number in range(rounds):
                 loss = self._round_alone(seed + number, lr, batch)
                 found = means(self.evaluate(None, split))
-                print(f"round {number + 1}: training loss {loss:.4g}; {tested}: {told(found)}", flush=True)
+                print(f"round {number + 1}: training loss {loss:.4g}; {tested}: {format_metrics(found)}", flush=True)
         finally:
             self.close()
             self.weights.reset()
             self.weights.load()
             for buffer, old in before:
                 buffer.copy_(old)
-            self._adopt(self.module)  # Makes what is loaded into it from now on the first weights of a run.
+            # Weights that the user loads after this call become the next run's initial weights.
+            self._set_module(self.module)
         return found
 
     def _round_alone(self, seed: int, lr: float, size: int) -> float:
@@ -259,40 +305,40 @@ class Torch(Adapter):
         total = 0.0
         for step in range(len(batches)):
             total += self.gradient(step)
-            for place, gradient in zip(self.weights.trained_places, self.weights.gradients, strict=True):
+            for place, gradient in zip(self.weights.trained_views, self.weights.gradients, strict=True):
                 place.sub_(gradient, alpha=lr)
         return total / len(batches)
 
     def _refuse_with_optimizer(self) -> None:
         if self._make_optimizer is not None:
-            text = "this model takes its steps by an optimiser of its own"
-            raise Unsupported(f"{text}; it suits algorithms that change nothing inside the local steps, such as fedavg")
+            text = "this model uses a custom optimiser"
+            raise Unsupported(f"{text}; choose an algorithm that does not modify the local steps, such as fedavg")
 
     def _gradient_at(self, values: list[Tensor], batch: int, again: bool) -> tuple[float, list[Tensor]]:
-        self.weights.use(values)
+        self.weights.set_trained(values)
         return self._backward(batch, again), self.weights.new_gradients()
 
     def _backward(self, number: int, again: bool) -> float:
-        """Loss of a batch; leaves the gradients with the parameters."""
+        """Returns the loss of a batch, and leaves the gradients in the parameters' `grad` attributes."""
         weights, announced = self.weights, self._reader.batches
         batch = self._reader.batch(number, weights.device)
         before = [buffer.clone() for buffer in weights.buffers] if again else []
-        seed_generators(announced.seed + number)  # The same dropout when a batch is asked for again.
-        is_single = len(announced.examples[number]) == 1  # The rest of an epoch: one example has no variance.
-        if not self.module.training or self._is_mixing_off:
+        seed_generators(announced.seed + number)  # A repeated batch gets the same dropout masks.
+        is_single = len(announced.examples[number]) == 1  # BatchNorm cannot estimate a variance from one example.
+        if not self.module.training or self._is_batch_norm_off:
             self.module.train()
         if is_single:
-            for norm in self._mixing.values():
+            for norm in self._batch_norms.values():
                 norm.eval()
-        self._is_mixing_off = is_single
+        self._is_batch_norm_off = is_single
         for p in weights.trained:
             p.grad = None
         loss = self._checked_loss(self.module, batch)
         torch.autograd.backward(loss)
         if weights.buffers:
-            weights.find_again()  # The forward pass may have put new tensors in the place of the old ones.
+            weights.refresh()  # The forward pass may have replaced buffers with new tensors.
         for buffer, old in zip(weights.buffers, before, strict=again):
-            buffer.copy_(old)  # Statistics count a batch once.
+            buffer.copy_(old)  # A repeated batch must not update the running statistics twice.
         return loss.item()
 
     def _measure_batch(self, batch: Any, size: int) -> Mapping[str, Any]:
@@ -302,7 +348,7 @@ class Torch(Adapter):
         return found
 
     def _checked_loss(self, module: Any, batch: Any) -> Tensor:
-        loss = self._loss(module, batch, self._seen) if self._looks else self._loss(module, batch)
+        loss = self._loss(module, batch, self._references) if self._takes_references else self._loss(module, batch)
         if isinstance(loss, Tensor) and not loss.ndim:
             return loss
         what = f"has the shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else f"is a {type(loss).__name__}"

@@ -1,4 +1,4 @@
-"""Python and the program at the other end of the line: who starts whom, and what ends them."""
+"""Starting and stopping the binary from Python, and Python from the binary."""
 
 import signal
 import subprocess
@@ -64,7 +64,7 @@ def test_ctrl_c_in_a_simulation_ends_the_script(tmp_path, monkeypatch):
     program.write_text("#!/bin/sh\nkill -INT $PPID\ncat > /dev/null\n")
     program.chmod(0o755)
     monkeypatch.setattr("sysconfig.get_path", lambda name, scheme="": str(tmp_path))
-    with pytest.raises(KeyboardInterrupt):  # A loop over settings would otherwise begin the next one.
+    with pytest.raises(KeyboardInterrupt):  # Otherwise a loop over settings would start the next simulation.
         starling.simulate(Torch(linear(), loss, ROWS), "run.toml")
 
 
@@ -133,7 +133,7 @@ def test_python_as_the_parent_takes_its_program_along(how):
 
 
 class Busy:
-    """Somebody presses Ctrl-C while its destructor runs, where Python drops exceptions."""
+    """Receives Ctrl-C inside its destructor, where Python ignores exceptions."""
 
     def __del__(self):
         signal.raise_signal(signal.SIGINT)
@@ -153,7 +153,7 @@ def test_ctrl_c_is_heard_in_a_destructor(capfd):
 
 @pytest.mark.parametrize("start_s", [0, 0.3], ids=["running", "starting"])
 def test_a_simulation_without_a_model_of_ones_own_ends_after_its_round(tmp_path, monkeypatch, start_s):
-    """Ctrl-C reaches script and program; a program that is killed at once would lose what it has paid for."""
+    """Ctrl-C reaches both the script and the binary. Killing the binary at once would lose the current round."""
     program = tmp_path / "starling"
     program.write_text(f"#!/bin/sh\nkill -INT $PPID\nsleep 1\necho whole > {tmp_path}/round\n")
     program.chmod(0o755)

@@ -1,14 +1,15 @@
-"""Local steps of every algorithm, where the model's weights are.
+"""The local steps of every built-in algorithm, computed on the model's device.
 
-The binary's own rule (`algorithms::local`), written for torch. With `g` the gradient where the probe says, one step is
-``w <- w - lr * (clip(scale * g) + shift + prox * (w - start) + decay * w)``. `compat` clips
-``scale * g + shift - prox * start`` instead and decays by ``decay + prox``, as FL-Simulator does.
+This is a PyTorch port of the binary's `algorithms::local`. With `g` the gradient at the point that the plan's `probe`
+selects, one step is `w <- w - lr * (clip(scale * g) + shift + prox * (w - start) + decay *
+w)`. With `compat`, the step clips `scale * g + shift - prox * start` instead and decays by `decay + prox`, as
+FL-Simulator does.
 
-Further keys of a plan change what a step makes of that: `momentum` with `nesterov` or without, `threshold`, or `beta1`
-and `beta2`, which belong to Adam with `epsilon` and `decoupled`, to FedLADA with `mix` and the vector `second`.
+Other keys of the plan select the optimiser: `momentum` (optionally with `nesterov`), soft thresholding by `threshold`,
+Adam (`beta1`, `beta2`, `epsilon` and `decoupled`), or FedLADA (`beta1`, `beta2`, `mix` and the vector `second`).
 
-Everything is a list with a tensor for each of the model's, and is changed in its place: plain steps cost what those of
-`torch.optim.SGD` cost.
+Each vector is a list with one tensor per model parameter, and is updated in place. Plain steps cost the same as those
+of `torch.optim.SGD`.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ import torch
 from torch import Tensor
 
 Tensors = list[Tensor]
-# Loss and gradient at the present weights, in tensors that may be changed; true: of the same batch as the last time.
+# Returns the loss and a mutable gradient at the current weights. The argument is true if the batch is being repeated.
 Gradient = Callable[[bool], tuple[float, Tensors]]
 
 
-class Walk:
-    """Local run under way."""
+class LocalSteps:
+    """The optimiser state for the local steps of one round."""
 
     def __init__(self, weights: Tensors, plan: Mapping[str, Any], vectors: Mapping[str, Tensors]) -> None:
-        """Changes `weights` with each step."""
+        """Each step updates `weights` in place."""
         self.w, self._plan, self._vectors = weights, plan, vectors
         frozen = plan.get("frozen") or ()
         self._start = [w.clone() for w in weights] if plan.get("prox") or frozen else []
@@ -36,11 +37,11 @@ class Walk:
         self._elsewhere: Tensors = []
         self._velocity = _zeros(weights) if plan.get("momentum") else []
         self._dual = [dual.clone() for dual in vectors.get("dual", ())]
-        self._moments = Moments(vectors["second"]) if "second" in vectors else None
+        self._moments = FedLadaMoments(vectors["second"]) if "second" in vectors else None
         self._adam = Adam(weights) if "epsilon" in plan else None
 
     def step(self, gradient: Gradient) -> float:
-        """One step on one batch, whose loss is given back. `gradient` is asked once or twice."""
+        """Takes one step on one batch and returns its loss. Calls `gradient` once or twice."""
         plan, lr, decay = self._plan, self._plan["lr"], self._plan.get("decay", 0.0)
         prox, shift = plan.get("prox", 0.0), self._vectors.get("shift")
         loss, g = self._probe(gradient)
@@ -77,7 +78,7 @@ class Walk:
         return loss
 
     def carried(self) -> dict[str, Tensors]:
-        """Vectors of the plan that the client keeps for its next round."""
+        """Returns the vectors that the client keeps for its next round."""
         carried = {}
         if self._dual:
             carried["dual"] = self._dual
@@ -86,7 +87,7 @@ class Walk:
         return carried
 
     def _move(self, g: Tensors, lr: float) -> None:
-        """Goes along a direction, with a momentum if the plan has one."""
+        """Updates the weights along `-g`, with momentum and soft thresholding if the plan specifies them."""
         if not self._velocity:
             torch._foreach_add_(self.w, g, alpha=-lr)
         else:
@@ -103,7 +104,7 @@ class Walk:
                 w.copy_(torch.nn.functional.softshrink(w, lr * threshold))
 
     def _probe(self, gradient: Gradient) -> tuple[float, Tensors]:
-        """The gradient here, at a fixed distance, or after a step uphill on the same batch."""
+        """Returns the loss and the gradient: at the weights, at a fixed offset, or after an ascent step."""
         plan, kind = self._plan, self._plan.get("probe", "here")
 
         def free(again: bool) -> tuple[float, Tensors]:
@@ -128,7 +129,7 @@ class Walk:
         if kind == "here":
             return loss, g
         if kind == "ascent":
-            return loss, at(g, _reach(plan["rho"], g), again=True)[1]
+            return loss, at(g, _scale_to_norm(plan["rho"], g), again=True)[1]
         if kind == "merged":
             second = at(g, plan["rho"], again=True)[1]
             torch._foreach_mul_(second, plan["merge"])
@@ -138,11 +139,11 @@ class Walk:
             anchor = self._vectors["anchor"]
             torch._foreach_sub_(g, self._dual)
             torch._foreach_sub_(g, anchor)
-            reach = _reach(plan["rho"], g)
+            reach = _scale_to_norm(plan["rho"], g)
             torch._foreach_add_(self._dual, g, alpha=reach)
             torch._foreach_sub_(self._dual, anchor)
             return loss, at(g, reach, again=True)[1]
-        raise ValueError(f"no probe `{kind}`, or a vector of it is missing")
+        raise ValueError(f"the probe `{kind}` is unknown, or one of its vectors is missing")
 
     def _clip(self, g: Tensors) -> None:
         clip = self._plan.get("clip")
@@ -150,17 +151,17 @@ class Walk:
             torch._foreach_mul_(g, factor)
 
 
-class Moments:
-    """First and second moments of the gradient, and the largest second ones (FedLADA)."""
+class FedLadaMoments:
+    """FedLADA's state: the first and second moments of the gradient, and the running maximum of the second."""
 
     def __init__(self, second: Tensors) -> None:
         self._first, self._second = _zeros(second), [v.clone() for v in second]
         self.largest = [v.clone() for v in second]
 
     def direction(self, g: Tensors, plan: Mapping[str, Any], mean_direction: Tensors) -> Tensors:
-        """Mix of the adaptive direction and the mean one of the last round."""
+        """Returns a mix of the local adaptive direction and the previous round's mean direction."""
         mix = plan["mix"]
-        _follow(self._first, self._second, g, plan)
+        _update_moments(self._first, self._second, g, plan)
         torch._foreach_maximum_(self.largest, self._second)
         direction = list(torch._foreach_div(self._first, torch._foreach_sqrt(self.largest)))
         torch._foreach_mul_(direction, mix)
@@ -169,15 +170,15 @@ class Moments:
 
 
 class Adam:
-    """First and second moments of the gradient, from rest."""
+    """Adam's first and second moments of the gradient, which start at zero."""
 
     def __init__(self, like: Tensors) -> None:
         self._first, self._second, self._steps = _zeros(like), _zeros(like), 0
 
     def direction(self, g: Tensors, plan: Mapping[str, Any]) -> Tensors:
-        """Ratio of the moments, each divided by what it lacks because it began at zero."""
+        """Returns the bias-corrected Adam direction."""
         self._steps += 1
-        _follow(self._first, self._second, g, plan)
+        _update_moments(self._first, self._second, g, plan)
         below = torch._foreach_sqrt(self._second)
         torch._foreach_div_(below, (1 - plan["beta2"] ** self._steps) ** 0.5)
         torch._foreach_add_(below, plan["epsilon"])
@@ -186,8 +187,8 @@ class Adam:
         return direction
 
 
-def _follow(first: Tensors, second: Tensors, g: Tensors, plan: Mapping[str, Any]) -> None:
-    """Moves both moments towards those of a gradient."""
+def _update_moments(first: Tensors, second: Tensors, g: Tensors, plan: Mapping[str, Any]) -> None:
+    """Updates the moving averages of the gradient and of its square."""
     beta1, beta2 = plan["beta1"], plan["beta2"]
     torch._foreach_mul_(first, beta1)
     torch._foreach_add_(first, g, alpha=1 - beta1)
@@ -203,13 +204,13 @@ def _norm(g: Tensors) -> float:
     return float(torch.stack(torch._foreach_norm(g)).norm())
 
 
-def _reach(rho: float, g: Tensors) -> float:
-    """Factor that makes `g` as long as `rho`."""
+def _scale_to_norm(rho: float, g: Tensors) -> float:
+    """Returns the factor that scales `g` to the norm `rho`."""
     return rho / (_norm(g) + 1e-7)
 
 
 def _parts(ranges: Sequence[Sequence[int]], tensors: Tensors) -> Iterator[tuple[int, slice]]:
-    """Ranges of the flat vector, as parts of tensors."""
+    """Converts ranges of the flat vector to `(tensor index, slice)` pairs."""
     at = 0
     for number, tensor in enumerate(tensors):
         for low, high in ranges:

@@ -1,6 +1,7 @@
-"""Other weights at which a loss may look: those that the run's algorithm shows, `Plan(show={"received": got.w})`.
+"""Reference models for a loss, such as the teacher in knowledge distillation.
 
-Each is a model without gradients: ``loss(model, batch, seen)`` calls `seen.received(x)` as it calls `model(x)`.
+The run's algorithm provides their weights with `Plan(show={"received": got.w})`. A loss `loss(model, batch, seen)` can
+then call `seen.received(x)` like `model(x)`. Reference models have no gradients.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from torch import Tensor, nn
 from starling.model import Failure
 from starling.torch.weights import Weights
 
-# Begins the names of such vectors in the shared memory.
+# The name prefix of the reference weights in shared memory.
 SHOW = "show."
 
 
-def looks(loss: Callable[..., Any]) -> bool:
-    """Whether a loss takes a third argument."""
+def takes_reference_models(loss: Callable[..., Any]) -> bool:
+    """Returns whether a loss function requires a third positional argument."""
     try:
         parameters = inspect.signature(loss).parameters.values()
     except (TypeError, ValueError):
@@ -29,29 +30,32 @@ def looks(loss: Callable[..., Any]) -> bool:
     return sum(p.kind in places and p.default is p.empty for p in parameters) > 2
 
 
-class Seen:
-    """The shown models, by name. In an evaluation each is the one that is measured."""
+class ReferenceModels:
+    """The `seen` argument of a loss, with one attribute per reference model.
+
+    During evaluation, every attribute refers to the model that is being evaluated.
+    """
 
     def __init__(self, module: nn.Module, weights: Weights) -> None:
         self._module, self._weights = module, weights
         self._tensors: dict[str, dict[str, Tensor]] = {}
-        self._is_measured = False
+        self._is_evaluating = False
 
-    def begin(self, *, is_measured: bool) -> None:
-        """Looks anew at what lies in the memory."""
-        self._tensors, self._is_measured = {}, is_measured
+    def begin(self, *, is_evaluating: bool) -> None:
+        """Clears the cached weights, so that they are read from shared memory again."""
+        self._tensors, self._is_evaluating = {}, is_evaluating
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_"):
             raise AttributeError(name)
-        vectors = {} if self._is_measured else self._weights.vectors
-        if not self._is_measured and SHOW + name not in vectors:
-            text = f"the loss looks at `seen.{name}`, which the run's algorithm does not show"
+        vectors = {} if self._is_evaluating else self._weights.vectors
+        if not self._is_evaluating and SHOW + name not in vectors:
+            text = f"the loss uses `seen.{name}`, which the run's algorithm does not provide"
             raise Failure(f"{text}: Plan(show={{'{name}': ...}})", "model")
 
         def model(*args: Any, **kwargs: Any) -> Any:
             modes = [(module, module.training) for module in self._module.modules()]
-            # No dropout, and no statistics of batches: it is not trained.
+            # A reference model uses no dropout and does not update batch statistics.
             self._module.eval()
             try:
                 with torch.no_grad():
@@ -63,7 +67,7 @@ class Seen:
         return model
 
     def _of(self, name: str) -> dict[str, Tensor]:
-        if self._is_measured:
+        if self._is_evaluating:
             return {}
         if name not in self._tensors:
             weights = self._weights

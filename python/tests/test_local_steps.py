@@ -1,4 +1,4 @@
-"""The local step in torch, by the numbers of the binary's own tests (`crates/algorithms/src/local/tests.rs`)."""
+"""Checks PyTorch local steps against the values in the Rust tests (`crates/algorithms/src/local/tests.rs`)."""
 
 import json
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from starling.torch.walk import Walk
+from starling.torch.local_steps import LocalSteps
 
 GOLDEN = json.loads((Path(__file__).parents[2] / "crates/algorithms/tests/fixtures/golden.json").read_text())
 
@@ -16,8 +16,10 @@ def vector(*values):
 
 
 def walk(plan, vectors, points):
-    """One step from (0.6, -0.8) along the gradient `2 w`; notes where it is asked for."""
-    walk = Walk([vector(0.6, -0.8)], {"lr": 0.1, **plan}, {name: [vector(*values)] for name, values in vectors.items()})
+    """Takes one step from (0.6, -0.8) with the gradient `2 w`, and records where the gradient is evaluated."""
+    walk = LocalSteps(
+        [vector(0.6, -0.8)], {"lr": 0.1, **plan}, {name: [vector(*values)] for name, values in vectors.items()}
+    )
 
     def gradient(again):
         assert again == bool(points)
@@ -30,7 +32,7 @@ def walk(plan, vectors, points):
 
 LENGTH = (0.36 + 0.81) ** 0.5
 E = [0.5 * 0.6 / LENGTH, -0.5 * 0.9 / LENGTH]
-# Plan, its vectors, the last point that a gradient was asked for at, and the weights after the step.
+# The plan, its vectors, the last point at which a gradient is evaluated, and the weights after the step.
 CASES = {
     "plain": ({}, {}, [0.6, -0.8], [0.48, -0.64]),
     "fixed": ({"probe": "fixed"}, {"probe": [0.1, 0.1]}, [0.7, -0.7], [0.46, -0.66]),
@@ -84,7 +86,7 @@ def test_the_first_round_is_that_of_the_published_algorithms(rule):
     for client in problem["schedule"][0]:
         a, b = (torch.tensor(problem[key][client], dtype=torch.float64) for key in "AB")
         plan = {"lr": 0.1, "decay": 0.001, "clip": 10.0, "compat": True, **PUBLISHED[rule]}
-        local = Walk([start.clone()], plan, {})
+        local = LocalSteps([start.clone()], plan, {})
         for _ in range(problem["defaults"]["K"]):
             local.step(lambda again, w=local.w[0], a=a, b=b: (0.0, [a @ (w - b)]))
         ends.append(local.w[0])
@@ -107,7 +109,7 @@ def test_an_optimizer_of_the_run_is_that_of_torch(name):
     start, bowl = vector(0.6, -0.8, 2.0), vector(1.0, 30.0, 0.1)
     w = torch.nn.Parameter(start.clone())
     theirs = optimizer([w], lr=0.02, weight_decay=0.1, **keywords)
-    ours = Walk([start.clone()], {"lr": 0.02, "decay": 0.1, "clip": 5.0, **plan}, {})
+    ours = LocalSteps([start.clone()], {"lr": 0.02, "decay": 0.1, "clip": 5.0, **plan}, {})
     for _ in range(20):
         w.grad = bowl * w.detach()
         torch.nn.utils.clip_grad_norm_([w], 5.0)

@@ -23,13 +23,13 @@ from starling.torch.records import Record, clone_batch, signature
 from starling.torch.state import Backup, Snapshot
 from starling.torch.vectorized import Divergence, GroupGradients, IndexChecks, Loss, group_gradients
 
-# Scalars that the gradients of one `vmap` group may have together: 256 MB.
+# The maximum total number of gradient elements in one `vmap` group: 256 MB.
 AT_ONCE_MAX = 1 << 26
-# The same on a CPU, where larger groups lose more to page faults and cache misses than they save: 16 MB.
+# The same limit on a CPU, where larger groups lose more to page faults and cache misses than they save: 16 MB.
 CPU_AT_ONCE_MAX = 1 << 22
 # Smaller groups are faster one record at a time.
 GROUP_MIN = 4
-# Failed records whose traceback is logged, per run.
+# The maximum number of failed records whose traceback is logged in one run.
 TRACEBACKS_MAX = 3
 # Squares are summed in float32 in blocks of this length, and the blocks in float64.
 NORM_BLOCK = 128
@@ -170,7 +170,7 @@ class RecordGradients:
         try:
             found = group_gradients(self._module, self._loss, records)
             if states != [generator_state(generator) for generator in self._generators]:
-                return "the model draws from a generator of its own, which would give all records the same numbers"
+                return "the model uses its own random generator, which would give all records the same numbers"
             return found
         except Divergence as divergence:
             return divergence.outcomes
@@ -217,7 +217,7 @@ class RecordGradients:
         first = self._backward_once(record, keep_batch=True)
         if first is None or not 0 < _norm(first.gradients) < torch.inf:
             return first
-        self._disturb(record)
+        self._provoke_leaks(record)
         second = self._backward_once(record)
         if second is None or not self._agree(first.gradients, second.gradients):
             raise Unsupported(
@@ -228,7 +228,7 @@ class RecordGradients:
         self.passed_trial = True
         return first
 
-    def _disturb(self, record: Record) -> None:
+    def _provoke_leaks(self, record: Record) -> None:
         """Does what a real step does between two records, to expose state that the snapshot does not cover."""
 
         def enlarge(leaf: Any) -> Any:
