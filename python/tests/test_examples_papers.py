@@ -45,10 +45,10 @@ def test_a_paper_beats_its_baselines(name, program, tmp_path):
 def test_an_example_says_what_it_is_and_the_manual_shows_it(name):
     header = ast.get_docstring(ast.parse(example(name).read_text()))
     assert all(f"\n{part}: " in header for part in ("Paper", "Data", "Use case"))
-    manual = EXAMPLES.parents[1] / "docs"
+    manual = EXAMPLES.parents[1] / "docs/guides"
     page = (manual / "examples.md").read_text()
-    assert f"(../python/examples/{name}.py)" in page
-    (plot,) = re.findall(rf"\((examples/{name}\.svg)\)", page)
+    assert f"(../../python/examples/{name}.py)" in page
+    (plot,) = re.findall(rf"\((\.\./examples/{name}\.svg)\)", page)
     assert (manual / plot).exists()
 
 
