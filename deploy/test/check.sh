@@ -41,7 +41,7 @@ check "helm: every option" manifests all "$all"
 # The schemas of the Prometheus Operator are not available, so its manifests are not validated.
 check "helm: manifests with every option" kubernetes-validate --strict --quiet --no-warn "$dir/all.yaml"
 
-check "dashboard and rules: metrics" python test/dashboard.py monitoring/grafana-dashboard.json helm/alerts.yml ../docs/guides/operations.md
+check "dashboard and rules: metrics" python test/dashboard.py monitoring/grafana-dashboard.json helm/alerts.yml ../docs/reference/metrics.md
 if needs promtool prometheus "alert rules, PromQL of the dashboard"; then
   check "alert rules" promtool check rules helm/alerts.yml
   check "alert rules: each fires and rests" promtool test rules test/alerts-test.yml

@@ -1,7 +1,7 @@
 """Usage: dashboard.py DASHBOARD.json RULES.yml METRICS
 
 Checks that every metric in the dashboard and the alert rules exists, and that the dashboard's expressions are valid
-PromQL. METRICS is any text that lists the metric names, such as docs/guides/operations.md or the output of /metrics.
+PromQL. METRICS is any text that lists the metric names, such as docs/reference/metrics.md or /metrics output.
 Needs PyYAML, and promtool (Debian: prometheus) for the PromQL check.
 """
 

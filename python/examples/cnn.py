@@ -41,12 +41,12 @@ class Net(nn.Module):
         return self.fc(x.flatten(1))
 
 
-def loss(model, batch):  # The mean over the batch.
+def loss(model, batch):  # Return the mean loss of the batch.
     x, y = batch
     return F.cross_entropy(model(x), y)
 
 
-def measure(model, batch):  # Sums, and of how many.
+def measure(model, batch):  # Return each metric as (sum, count).
     x, y = batch
     return {"accuracy": ((model(x).argmax(1) == y).sum(), len(y))}
 
