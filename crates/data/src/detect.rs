@@ -1,33 +1,33 @@
-//! Recognises the data set in a folder that a person points at with `--data`.
+//! Detects the format of the data set at the path given with `--data`.
 
 use std::path::{Path, PathBuf};
 
 use super::formats::FORMATS;
 use super::table::{self, SplitTables, TableKeys, TableSource, stem};
-use super::{DataError, FolderKey, Source, Split, TextKey, csv, folder, leaf, text};
+use super::{DataError, FolderKey, Source, Split, TextKey, folder, leaf, text};
 
-/// Layouts that are looked for beside those of [`FORMATS`].
+/// The supported layouts other than [`FORMATS`], for error messages.
 const OTHERS: &str = "exactly one .txt file, tables (.csv, .tsv, .xlsx, .parquet and others), folders of .png or .jpg images \
     (train/CLASS/* or CLASS/*), LEAF's files (all_data/*.json)";
 
-/// Names that label columns of such tables have.
+/// Conventional names of the label column in a numeric CSV file.
 const LABELS: [&str; 5] = ["label", "class", "target", "y", "labels"];
 
-/// Names of texts and tables that people put beside folders of images, and that are no data themselves.
+/// Stems of text and table files that accompany image folders and are not data sets themselves.
 const ABOUT_IMAGES: [&str; 7] =
     ["readme", "license", "licence", "labels", "classes", "metadata", "annotations"];
 
-/// Recognises a data set by its files; returns the name that runs will know it by, and its source.
+/// Detects a data set from its files. Returns the name by which runs refer to it, and its source.
 ///
-/// MNIST's files give `mnist`, CIFAR's `cifar10` or `cifar100` (Parquet files too, if their classes or
-/// their folder are called so); a text or table is named by its file, anything else by its folder. Several
-/// tables in a folder are one data set with a client for each.
+/// MNIST files are named `mnist`, and CIFAR files `cifar10` or `cifar100`. The same applies to Parquet files
+/// whose classes or folder identify them as such. A text or table is named after its file, and anything else
+/// after its folder. Several tables in one folder form one data set with one client per table.
 pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
     let unknown = || {
         let files: Vec<&str> = FORMATS.iter().map(|format| format.files).chain([OTHERS]).collect();
         DataError::Unknown { path: path.to_owned(), looked_for: files.join(", ") }
     };
-    // An unreadable or absent folder is its own error.
+    // Report an unreadable or missing folder as such, not as an unknown format.
     let entries = if path.is_file() { Vec::new() } else { folder::entries(path)? };
     if let Some(found) = FORMATS.iter().find_map(|format| (format.detect)(path, &entries)) {
         return found;
@@ -40,7 +40,7 @@ pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
     let is_about =
         |path: &Path| ABOUT_IMAGES.contains(&stem(path).to_lowercase().as_str()) || table::is_parquet(path);
     let may_tell = texts.iter().any(|text| is_about(text)) || tables.iter().any(|table| is_about(table));
-    // Folders beside other data are not looked into: they may belong to somebody else.
+    // Do not search subfolders next to other data, because they may be unrelated.
     if may_tell && folder::is_set(path)? {
         texts.retain(|text| !is_about(text));
         tables.retain(|table| !is_about(table));
@@ -67,7 +67,7 @@ pub fn detect(path: &Path) -> Result<(String, Source), DataError> {
     if let [only] = &folders[..]
         && only.ends_with("data")
     {
-        // Hugging Face keeps the files of a data set there.
+        // Hugging Face data sets keep their files in `data/`.
         return Ok((folder_name(path), tables_source(only, &table::files(only)?)));
     }
     if !folders.is_empty() {
@@ -83,7 +83,7 @@ fn ends(path: &Path, extension: &str) -> bool {
     path.extension().is_some_and(|e| e.eq_ignore_ascii_case(extension))
 }
 
-/// One file that is a whole data set.
+/// Detects a data set that consists of a single file.
 fn file_source(path: &Path) -> Option<Result<(String, Source), DataError>> {
     if ends(path, "txt") {
         return Some(text_source(path));
@@ -97,11 +97,11 @@ fn file_source(path: &Path) -> Option<Result<(String, Source), DataError>> {
 
 fn table_source(path: &Path) -> (String, Source) {
     let source = TableSource { path: path.to_owned(), test: None, keys: TableKeys::default() };
-    // `ward.csv.gz` is called `ward`.
+    // `ward.csv.gz` is named `ward`.
     (stem(Path::new(&stem(path))), Source::Table(source))
 }
 
-/// Several tables, or folders of them: those of splits, or one for each client.
+/// Builds the source for several tables or folders of tables, which are either splits or one per client.
 fn tables_source(path: &Path, parts: &[PathBuf]) -> Source {
     let splits = SplitTables::of(parts);
     let find = |split| splits.as_ref()?.find(split).map(|(_, parts)| parts);
@@ -117,16 +117,17 @@ fn tables_source(path: &Path, parts: &[PathBuf]) -> Source {
     })
 }
 
-/// A table of numbers as models without a schema were trained on: columns in their order, the label by its name.
+/// Describes a numeric CSV file for a model trained without a schema. Features are matched by position and
+/// the label column by name.
 pub fn detect_plain(path: &Path) -> Result<Source, DataError> {
-    let columns = csv::columns(path)?;
+    let columns = table::csv_header(path)?;
     let named = LABELS.iter().find_map(|label| columns.iter().find(|name| name.eq_ignore_ascii_case(label)));
     let label = named.or(columns.last()).cloned().unwrap_or_default();
     let path = path.to_owned();
     Ok(Source::Csv { path, test: None, label, key: None, header: true, classes: None, mean: None, std: None })
 }
 
-/// A text, or a table that a spreadsheet has saved as one.
+/// Detects whether a `.txt` file is prose or a table exported from a spreadsheet.
 fn text_source(path: &Path) -> Result<(String, Source), DataError> {
     if table::is_table(path).map_err(DataError::read(path))? {
         return Ok(table_source(path));
@@ -135,7 +136,7 @@ fn text_source(path: &Path) -> Result<(String, Source), DataError> {
     Ok((stem(path), Source::Text { path: path.to_owned(), key, encoding: None }))
 }
 
-/// Name of a data set that has no other: its folder's.
+/// Returns the folder's name, which is the default name of a data set.
 pub(crate) fn folder_name(path: &Path) -> String {
     let full = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     full.file_name().map_or_else(|| "images".into(), |name| name.to_string_lossy().into_owned())

@@ -1,12 +1,12 @@
-//! Errors in local data, in words that let its owner repair it.
+//! Errors in local data, worded so that the data owner can fix them.
 //!
-//! Every message names the file, what was found and what was expected: the people who read it have
-//! the file, we never do. What leaves a site is [`DataError::without_cells`] alone.
+//! Every message names the file, what was found and what was expected, because only the owner can inspect the
+//! file. Only the text of [`DataError::without_cells`] may leave the site.
 
 use super::table::Refusal;
 use std::path::{Path, PathBuf};
 
-/// Why data could not be loaded, recognised or divided.
+/// An error from loading, detecting or partitioning data.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DataError {
@@ -18,15 +18,15 @@ pub enum DataError {
         /// The operating system's reason.
         source: std::io::Error,
     },
-    /// A file or folder that the source needs is not there.
+    /// A file or folder that the source needs is missing.
     #[error("{}: {wanted} not found", path.display())]
     Missing {
-        /// Place where it was looked for.
+        /// The path that was searched.
         path: PathBuf,
         /// Description of the missing file or folder.
         wanted: String,
     },
-    /// A file's content is not what its format promises.
+    /// A file's content does not match its format.
     #[error("{}: {problem}; expected {expected}", path.display())]
     Malformed {
         /// The file.
@@ -36,7 +36,7 @@ pub enum DataError {
         /// Description of valid content.
         expected: String,
     },
-    /// A cell is not what its column promises.
+    /// A cell does not match the type of its column.
     #[error("{}: line {line}, column {column}: {cell:?}; expected {expected}", path.display())]
     Cell {
         /// The file.
@@ -50,28 +50,28 @@ pub enum DataError {
         /// Description of a valid cell.
         expected: &'static str,
     },
-    /// A table or text is not read as it is.
+    /// A table or text file was rejected.
     #[error("{}: {refusal}", path.display())]
     Table {
         /// The file.
         path: PathBuf,
-        /// Why, and the key that decides.
+        /// The reason, and the configuration key that it concerns.
         refusal: Refusal,
     },
     /// A run's schema uses a column that the site's owner has excluded.
     #[error("{0}")]
     Excluded(Refusal),
-    /// A key of the data configuration has a value that cannot work.
+    /// A key of the data configuration has an invalid value.
     #[error("data configuration: {key} is {value}; expected {expected}")]
     Config {
         /// The key.
         key: &'static str,
-        /// Refused value.
+        /// The rejected value.
         value: String,
         /// Description of a valid value.
         expected: String,
     },
-    /// `--data` names something that is no known data set.
+    /// The path given with `--data` holds no data set in a known format.
     #[error("{}: no known data set; looked for {looked_for}", path.display())]
     Unknown {
         /// The file or folder.
@@ -79,26 +79,32 @@ pub enum DataError {
         /// The layouts that were looked for.
         looked_for: String,
     },
-    /// The data set cannot be divided as asked.
+    /// The data set cannot be partitioned as requested.
     #[error("cannot divide {examples} examples among {} ({kind}): {problem}", counted_clients(*.clients))]
     Partition {
         /// The partition's kind, as in the run file.
         kind: &'static str,
-        /// Examples to divide.
+        /// Number of examples to partition.
         examples: usize,
-        /// Clients asked for; 0: as many as the division names.
+        /// Requested number of clients, or 0 if the partition itself determines the number.
         clients: usize,
-        /// Why it cannot be done, and what would help.
+        /// The reason, and how to fix it.
         problem: String,
     },
 }
 
+/// Formats a count with a regular English noun, such as "1 row" or "2 rows".
+pub(crate) fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 fn counted_clients(clients: usize) -> String {
-    if clients == 0 { "clients".to_owned() } else { format!("{clients} clients") }
+    if clients == 0 { "clients".to_owned() } else { plural(clients, "client") }
 }
 
 impl DataError {
-    /// Text that other machines may see: never a cell, a path or a text of a file.
+    /// Returns a message that is safe to send to other machines. It contains no cell values, paths or file
+    /// contents.
     pub fn without_cells(&self) -> String {
         match self {
             Self::Cell { line, column, expected, .. } => {
@@ -108,7 +114,7 @@ impl DataError {
             Self::Config { .. } | Self::Partition { .. } => self.to_string(),
             Self::Read { source, .. } => format!("the data cannot be read ({})", source.kind()),
             Self::Missing { .. } | Self::Malformed { .. } | Self::Unknown { .. } => {
-                "the data cannot be read as they are; the log of their owner says why".to_owned()
+                "the data cannot be read; see the data owner's log for the reason".to_owned()
             }
         }
     }

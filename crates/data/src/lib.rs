@@ -1,14 +1,13 @@
-//! Local data: loading, dividing, batching. Data never leaves this process.
+//! Loads, partitions and batches local data. The data never leaves this process.
 //!
-//! A `Source` is one entry of a configuration; it loads a `Split` as a `Dataset`, which hands out
-//! `Batch`es. `partition` divides a data set among the clients of a simulation.
+//! A `Source` is one data entry in a configuration file. It loads a `Split` as a `Dataset`, which produces
+//! `Batch`es. `partition` distributes a data set among the clients of a simulation.
 
 pub mod formats;
 
 mod alphabet;
 mod augment;
 mod blank;
-mod csv;
 mod dataset;
 mod detect;
 mod digits;
@@ -53,13 +52,13 @@ pub use table::{
 };
 pub use unscored::{NewImages, NewLines, Unscored};
 
-/// Stored examples of a data set, for a device that holds them itself.
+/// The storage types behind a data set, for backends that keep a copy in GPU memory.
 pub mod resident {
     pub use crate::augment::{Augment, Pixels, Pose, tables};
     pub use crate::dataset::{DatasetParts, KeyColumn, Store, Tokens};
 }
 
-/// Half of a data set.
+/// The training or test part of a data set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Split {
     /// Training examples.
@@ -68,45 +67,45 @@ pub enum Split {
     Test,
 }
 
-/// Facts of a data set that a model must know: the shape of one input and the number of classes.
+/// The metadata that a model needs about a data set: the shape of one input and the number of classes.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum DataInfo {
     /// `channels × height × width` images with one label each.
     Images {
-        /// Colour planes.
+        /// Number of colour channels.
         channels: usize,
-        /// Rows.
+        /// Height in pixels.
         height: usize,
-        /// Columns.
+        /// Width in pixels.
         width: usize,
-        /// Number of labels.
+        /// Number of classes.
         classes: usize,
     },
     /// Feature vectors with one label each.
     Features {
-        /// Length of a vector.
+        /// Number of features.
         dimension: usize,
-        /// Number of labels.
+        /// Number of classes.
         classes: usize,
     },
-    /// Feature vectors with a number each, which is predicted.
+    /// Feature vectors with one regression target each.
     Quantity {
-        /// Length of a vector.
+        /// Number of features.
         dimension: usize,
     },
     /// Character sequences; the target at each position is the next character.
     Text {
         /// Size of the alphabet.
         vocabulary: usize,
-        /// Characters in a sequence.
+        /// Number of characters in a sequence.
         sequence: usize,
     },
 }
 
 impl DataInfo {
-    /// Reads input shape and number of classes off a schema. The length of a text's sequences is the run's, and the
-    /// usual one here.
+    /// Derives the input shape and number of classes from a schema. A schema has no sequence length, so text
+    /// gets the default one.
     pub fn of(schema: &Schema) -> Self {
         let classes = schema.classes().len();
         match schema.content() {
@@ -125,7 +124,7 @@ impl DataInfo {
     }
 }
 
-/// Inputs of one mini-batch, first dimension `size`.
+/// The inputs of one mini-batch. The first dimension is the batch size.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Inputs {
     /// Row-major `size × (product of the input shape)`, already normalised.
@@ -141,18 +140,18 @@ pub struct Batch {
     pub size: usize,
     /// The inputs.
     pub inputs: Inputs,
-    /// One label per example, or `size × sequence` next characters for text. A number that is predicted is its
-    /// [`quantity`].
+    /// One label per example, or `size × sequence` next characters for text. Regression targets are encoded
+    /// with [`quantity`].
     pub labels: Vec<u32>,
 }
 
-/// The label of a number that is predicted: the bits of what is left of it when the schema's mean is subtracted and
-/// the rest divided by its deviation.
+/// Encodes a regression target as a label by storing its bits. The target must already be standardised with
+/// the schema's mean and standard deviation.
 pub fn quantity(standardised: f32) -> u32 {
     standardised.to_bits()
 }
 
-/// The number of which a label was made by [`quantity`].
+/// Decodes a label made by [`quantity`] to the standardised regression target.
 pub fn of_quantity(label: u32) -> f32 {
     f32::from_bits(label)
 }

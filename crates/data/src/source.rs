@@ -1,4 +1,4 @@
-//! The `[data.NAME]` table of a configuration: where a data set lies and how it is read.
+//! The `[data.NAME]` section of a configuration file, which specifies where a data set is and how to read it.
 
 use std::path::{Path, PathBuf};
 
@@ -10,130 +10,137 @@ use super::disclosure::{self, Disclosure};
 use super::formats::parquet::Shards;
 use super::images::{self, Form, NONE, NamedImages, Overrides, Reader, Reading};
 use super::leaf::Leaf;
-use super::table::{Described, Predicts, Rows, TableKeys, TableSource, Tables, check_names};
+use super::table::{Described, NumericCsv, Predicts, Rows, TableKeys, TableSource, Tables, check_names};
 use super::text::{Cut, Text};
 use super::{DataError, DataInfo, Split};
-use super::{csv, digits, folder, tolerant};
+use super::{digits, folder, tolerant};
 use spec::DataSpec;
 use spec::schema::{Agreed, Content, ImageSite, Schema, Site, Size, TextSchema};
 
-/// One entry of a worker's (or the coordinator's) configuration.
+/// A data set in the configuration of a worker or coordinator.
 ///
-/// `classes`, `mean` and `std` exist because what is derived from local data may differ between
-/// workers: in a federation set them alike everywhere, unless the data set's constants are published
-/// ones that Starling knows (MNIST's for IDX; CIFAR's for 32×32 colour images with 10 or 100 classes).
-/// Otherwise mean and deviation are measured on the local training split, per channel or feature.
+/// Values derived from local data can differ between workers. In a federation, set `classes`, `mean` and
+/// `std` to the same values everywhere, unless Starling knows the data set's published constants (MNIST's for
+/// IDX files, CIFAR's for 32×32 colour images with 10 or 100 classes). Without either, the mean and standard
+/// deviation of each channel or feature are measured on the local training split.
 ///
-/// Augmentation follows the source too: colour images are flipped and cropped, greyscale images (IDX,
-/// digits, greyscale Parquet and folders) only cropped, since a mirrored digit or letter is another
-/// one; features and text are never augmented.
+/// Augmentation also depends on the source. Colour images are flipped and cropped. Greyscale images (IDX,
+/// digits, greyscale Parquet and folders) are only cropped, because mirroring changes a digit or letter.
+/// Features and text are never augmented.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Source {
-    /// See [`crate::formats::cifar_binary`].
+    /// CIFAR-10 or CIFAR-100 in the binary version.
     CifarBinary(crate::formats::cifar_binary::CifarBinary),
-    /// See [`crate::formats::idx`].
+    /// IDX files, such as MNIST, Fashion-MNIST and EMNIST.
     Idx(crate::formats::idx::Idx),
-    /// See [`crate::formats::parquet`].
+    /// Images in Parquet files, in the Hugging Face layout.
     Parquet(crate::formats::parquet::Parquet),
-    /// A table of numbers with one integer label column.
+    /// A comma-separated file of numbers with one integer label column.
     Csv {
-        /// The training rows.
+        /// The CSV file with the training rows.
         path: PathBuf,
-        /// The test rows; default: every tenth row of `path`, which training then leaves out.
+        /// The CSV file with the test rows. Default: every tenth row of `path` is held out from training.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         test: Option<PathBuf>,
-        /// The label column, by name (by number from 0 if there is no header).
+        /// Name of the label column. Without a header, give its zero-based index as a string.
         label: String,
-        /// A column that names the natural client of each row; it is no feature.
+        /// A column that identifies each row's natural client. It is not used as a feature.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         key: Option<String>,
-        /// Whether the first line names the columns.
+        /// Whether the first line names the columns. Default: `true`.
         #[serde(default = "yes")]
         header: bool,
-        /// Number of labels; default: the largest training label plus one.
+        /// Number of classes. Default: the largest training label plus one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         classes: Option<usize>,
-        /// Normalisation, one number per feature.
+        /// Mean of each feature, for normalisation. Set it together with `std`. Default: measured on the
+        /// training rows.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mean: Option<Vec<f32>>,
-        /// Normalisation, one number per feature.
+        /// Standard deviation of each feature, for normalisation. Set it together with `mean`. Default:
+        /// measured on the training rows.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         std: Option<Vec<f32>>,
     },
-    /// A table as people save it, with words, gaps and dates: columns, classes and scale are the run's schema's.
+    /// A CSV, spreadsheet or Parquet table that may contain categories, missing values and dates. The run's
+    /// schema determines the columns, classes and scaling.
     Table(TableSource),
-    /// A text whose characters are predicted one by one, over the alphabet of the run's schema. Without a schema that
-    /// is line feed, printable ASCII, and one number for all else.
+    /// A text file for next-character prediction, using the alphabet of the run's schema. Without a schema,
+    /// the alphabet is line feed, printable ASCII and one token for all other characters.
     Text {
-        /// The file.
+        /// The text file.
         path: PathBuf,
-        /// Rule that divides the text among natural clients.
+        /// How the text is split into natural clients: `speaker` (the default) or `none`.
         #[serde(default)]
         key: TextKey,
-        /// The text's encoding, e.g. `windows-1251`; default: UTF-8, UTF-16 or Windows-1252, whichever it is.
+        /// The text encoding, such as `windows-1251`. Default: detected among UTF-8, UTF-16 and Windows-1252.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         encoding: Option<String>,
     },
-    /// Image folders: `train/CLASS/*` and `test/CLASS/*` (or `val`), or `CLASS/*`, of which every tenth file (by
-    /// name) is for testing. PNG, JPEG, TIFF, BMP, GIF and WebP. The class folder is the natural key.
+    /// A folder of PNG, JPEG, TIFF, BMP, GIF or WebP images with one subfolder per class.
+    ///
+    /// The layout is `train/CLASS/*` with `test/CLASS/*` (or `val`), or just `CLASS/*`, in which case every
+    /// tenth file by name is held out. Without client folders, each class is a natural client.
     Folder {
-        /// The folder.
+        /// The root folder of the data set.
         path: PathBuf,
-        /// Meaning of a level of folders more.
+        /// How to interpret two levels of subfolders: `folder` (the default), `client` or `none`.
         #[serde(default, skip_serializing_if = "FolderKey::is_default")]
         key: FolderKey,
-        /// Size to which images are scaled: a side, or rows and columns; default: all have one size.
+        /// Size in pixels to scale the images to, as one side length or as height and width. Default: no
+        /// scaling, and all images must have the same size.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         size: Option<Size>,
-        /// Normalisation, one number per channel.
+        /// Mean of each colour channel, for normalisation. Set it together with `std`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mean: Option<Vec<f32>>,
-        /// Normalisation, one number per channel.
+        /// Standard deviation of each colour channel, for normalisation. Set it together with `mean`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         std: Option<Vec<f32>>,
     },
-    /// A data set in LEAF's form, whose clients are the natural ones: `all_data/*.json`, or `train/*.json` and
-    /// `test/*.json`.
+    /// A data set in LEAF's format, whose users are the natural clients. The files are `all_data/*.json`, or
+    /// `train/*.json` and `test/*.json`.
     Leaf {
-        /// The folder, or one file.
+        /// The data set's folder, or a single JSON file.
         path: PathBuf,
     },
-    /// Digits that are drawn rather than read: 28×28 greyscale, 10 classes, no file needed.
+    /// Synthetic handwritten digits: 28×28 greyscale images in 10 classes. No files are needed.
     Digits {
-        /// Training images.
+        /// Number of training images, from 1 to 1,000,000. Default: 10,000.
         #[serde(default = "default_train")]
         train: usize,
-        /// Test images.
+        /// Number of test images, from 1 to 1,000,000. Default: 2,000.
         #[serde(default = "default_test")]
         test: usize,
-        /// Another seed draws other images of the same distribution.
+        /// The random seed. A different seed gives different images from the same distribution. Default: 0.
         #[serde(default)]
         seed: u64,
     },
 }
 
-/// Rule that divides a text among natural clients.
+/// How a text is split into natural clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TextKey {
-    /// A line `NAME:` after an empty line (or at the start) opens a speech; clients are speakers.
+    /// Each speaker is a client. A speech starts with a line `NAME:` after an empty line or at the start of
+    /// the file.
     #[default]
     Speaker,
-    /// One stream without keys; lines `NAME:` are text like any other.
+    /// The text has no clients, and `NAME:` lines are ordinary text.
     None,
 }
 
-/// Meaning of `A/B/*` in a folder of images.
+/// How the two folder levels of `A/B/*` are interpreted in an image folder.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FolderKey {
-    /// `A` is a natural client, and `B` a class, if some clients have a class in common.
+    /// `A` is a natural client and `B` is a class, provided that at least two clients share a class.
     #[default]
     Folder,
-    /// `A` is a natural client, and `B` a class, in any case.
+    /// `A` is always a natural client and `B` is a class.
     Client,
-    /// `A` is a class, whose images lie in further folders.
+    /// `A` is a class, and its images may be in any subfolder.
     None,
 }
 
@@ -155,7 +162,7 @@ fn default_test() -> usize {
 }
 
 impl Default for Source {
-    /// The procedural digits: the one source that needs no file.
+    /// Returns the synthetic digits, the only source that needs no files.
     fn default() -> Self {
         Self::Digits { train: default_train(), test: default_test(), seed: 0 }
     }
@@ -164,11 +171,11 @@ impl Default for Source {
 /// Training and test split of a data set.
 #[derive(Debug, Clone)]
 pub struct Both {
-    /// Training examples, with the schema by which other files are read like them.
+    /// The training examples, with the schema needed to read other files in the same way.
     pub train: Dataset,
     /// Held-out examples.
     pub test: Dataset,
-    /// Remarks for the owner on how a schema came about.
+    /// Notes for the data owner on how the schema was derived.
     pub notes: Vec<String>,
 }
 
@@ -183,7 +190,8 @@ impl Source {
         }
     }
 
-    /// Sets the owner's decisions about tables, the encoding of texts, and `key` of folders.
+    /// Applies the data owner's read options: all of them to a table, `encoding` to a text, and `key` to an
+    /// image folder.
     #[must_use]
     pub fn with_keys(self, keys: &TableKeys) -> Self {
         match self {
@@ -203,16 +211,16 @@ impl Source {
         }
     }
 
-    /// Reads one split into memory; `sequence` is the number of characters in a window of text.
+    /// Loads one split into memory. `sequence` is the number of characters in a text window.
     ///
-    /// Where a default must be derived from the training split (see the type), loading the test split
+    /// If the class count or normalisation must be derived from the training split, loading the test split
     /// reads the training split too.
     pub fn load(&self, split: Split, sequence: usize) -> Result<Dataset, DataError> {
         self.load_as(&DataSpec { sequence, ..DataSpec::default() }, split)
     }
 
-    /// Reads one split as a run has it: by its schema, if there is one, and in its size. [`Self::load_both`] finds the
-    /// alphabet that a text wants; this does not.
+    /// Loads one split with a run's schema and image size. Unlike [`Self::load_both`], it does not derive an
+    /// alphabet from a text.
     pub fn load_as(&self, run: &DataSpec, split: Split) -> Result<Dataset, DataError> {
         self.check_columns(run)?;
         let content = run.schema.as_ref().map(Schema::content);
@@ -220,9 +228,11 @@ impl Source {
             (Self::Table(source), _) => Self::load_table(source, run, split),
             (Self::Leaf { path }, _) => Leaf::read(path)?.split(run, split, path),
             (Self::Csv { .. }, Some(_)) => self.as_table().load_as(run, split),
-            (Self::Csv { .. }, None) => csv::load(&self.csv().expect("it is one"), self.overrides(), split),
+            (Self::Csv { path, test, label, key, header, .. }, None) => {
+ let csv = NumericCsv { path, test: test.as_deref(), label, key: key.as_deref(), header: *header };
+ csv.load(self.overrides(), split) }
             (Self::Folder { .. } | Self::Parquet(_), Some(Content::Images(_))) => {
-                // The scale of the schema is the run's.
+                // The schema's normalisation takes precedence over the configured one.
                 self.with_reader(run, Tolerance::Strict, |reader| images::load(reader, NONE, split))
             }
             (Self::Text { path, key, encoding }, None) => {
@@ -235,7 +245,7 @@ impl Source {
             }
             (_, Some(_)) => Err(DataError::Config {
                 key: "schema",
-                value: "that of other data".into(),
+                value: "for a different kind of data".into(),
                 expected: "a schema of tables for tables, of images for folders and Parquet, of text for text, and none for all \
                            else"
                     .into(),
@@ -260,13 +270,14 @@ impl Source {
         tables.into_dataset(&schema, rows)
     }
 
-    /// Reads one split for a run with other sites, which must all see the same columns on the same scale.
+    /// Loads one split for a federated run, in which all sites must have the same columns and scaling.
     ///
     /// # Errors
-    /// Also if the run has no schema and a table needs one.
+    /// If loading fails, or if the source is a table and the run has no schema.
     pub fn load_for(&self, run: &DataSpec, split: Split) -> Result<Dataset, DataError> {
         if let (Self::Table(_), None) = (self, &run.schema) {
-            let expected = "`[data.schema]` in the run file: `starling schema` makes it of the sites' tables";
+            let expected =
+                "`[data.schema]` in the run file: `starling schema` generates it from the sites' tables";
             return Err(DataError::Config {
                 key: "schema",
                 value: "absent".into(),
@@ -276,10 +287,12 @@ impl Source {
         self.load_as(run, split)
     }
 
-    /// Checks that a run's schema uses no column that `leave_out`, `use`, `label` or `key` exclude. Opens no file.
+    /// Checks that a run's schema uses no column that `leave_out`, `use`, `label` or `key` excludes. Opens no
+    /// file.
     ///
-    /// Two cases need the table's header, so they are refused only when it is loaded: a label outside of `use` that is
-    /// not the site's default label, and a label that names another column than `label` does.
+    /// Two cases need the table's header and are only rejected during loading. One is a label outside `use`
+    /// that is not the site's default label. The other is a label that names a different column than `label`
+    /// does.
     ///
     /// # Errors
     /// Names the first excluded column and the key that excludes it.
@@ -292,20 +305,22 @@ impl Source {
         }
     }
 
-    /// Reads one split for a run in which the worker adds the noise.
+    /// Loads one split for a run in which the worker adds differential privacy noise.
     ///
-    /// In tables, and in images that have a schema, no cell, label or image decides whether loading succeeds, how many
-    /// records there are, their order, which are held out, or the values of another record. A record that cannot be used
-    /// stays in its position as a blank one ([`Dataset::is_blank`]). [`Dataset::line`] has the details, which must not
-    /// leave the site. In the other image formats and in LEAF's files, a record of an unknown class is blank.
+    /// For tables, and for images with a schema, no single cell, label or image affects whether loading
+    /// succeeds. Nor does it affect the number or order of records, the held-out split, or the values of
+    /// another record. An unusable record keeps its position and is marked blank ([`Dataset::is_blank`]).
+    /// [`Dataset::line`] has the details, which must not leave the site. In the other image formats and in
+    /// LEAF files, a record with an unknown class is blank.
     ///
     /// # Errors
-    /// If the run has no schema and the data need one, or if the configuration, a header or a file as a whole is wrong.
+    /// If the data needs a schema and the run has none, or if the configuration, a header or a whole file is
+    /// invalid.
     pub fn load_tolerant(&self, spec: &DataSpec, split: Split) -> Result<Dataset, DataError> {
         tolerant::load(self, spec, split)
     }
 
-    /// Reads training and test split, once.
+    /// Loads the training and test splits together, so that the files are read only once where possible.
     pub fn load_both(&self, run: &DataSpec) -> Result<Both, DataError> {
         if let Self::Leaf { path } = self {
             let mut all = Leaf::read(path)?;
@@ -326,7 +341,7 @@ impl Source {
             if let Some(folder) = self.named_images(run, Reading::Both).filter(|_| has_form) {
                 let overrides = if run.schema.is_some() { NONE } else { self.overrides() };
                 let train = images::load(&*folder, overrides, Split::Train)?;
-                // Held-out images have the scale of the others, which is measured once.
+                // Reuse the training normalisation instead of measuring it again.
                 let Normalisation { mean, std } = train.normalisation().clone();
                 let overrides = Overrides { mean: Some(&mean), std: Some(&std), ..overrides };
                 let test = images::load(&*folder, overrides, Split::Test)?;
@@ -352,8 +367,8 @@ impl Source {
         Ok(Both { train: train.read_by(Some(schema)), test, notes })
     }
 
-    /// Everything in a file or folder on which nothing was trained, where a schema says how it is read; else the
-    /// held-out split.
+    /// Loads data that the model was not trained on. With a schema, all rows or images are used. Without one,
+    /// only the test split is.
     pub fn load_new(&self, run: &DataSpec) -> Result<Dataset, DataError> {
         match (self, &run.schema, self.named_images(run, Reading::Untrained)) {
             (Self::Table(source), Some(schema), _) => Tables::open(source)?.into_dataset(schema, Rows::All),
@@ -362,9 +377,10 @@ impl Source {
         }
     }
 
-    /// Examples that a model with the run's schema was not trained on, as far as the schema tells: of the table that gave
-    /// it its scale, and of data with a part of their own for it, what is held out; else everything, as
-    /// [`Self::load_new`].
+    /// Loads the examples that a model with the run's schema was probably not trained on.
+    ///
+    /// If the source has a test table, that table is used. If the schema's scaling was measured on this
+    /// table, its held-out rows are used. Otherwise all examples are used, as in [`Self::load_new`].
     pub fn load_unseen(&self, run: &DataSpec) -> Result<Dataset, DataError> {
         let (Self::Table(source), Some(schema)) = (self, &run.schema) else { return self.load_new(run) };
         if let Some(held_out) = Tables::open_held_out(source)? {
@@ -376,11 +392,12 @@ impl Source {
         }
         let data = tables.into_dataset(schema, Rows::Of(Split::Test))?;
         let line = data.line().unwrap_or_default();
-        let note = "the model was trained on this table: judged by every tenth row, which training left out";
+        let note =
+            "the model was trained on this table: evaluated on every tenth row, which training left out";
         Ok(data.clone().read_as(format!("{line}; {note}")))
     }
 
-    /// Files and folders that must be there before it can be read.
+    /// Returns the files and folders that must exist for the source to load.
     pub fn paths(&self) -> Vec<&Path> {
         match self {
             Self::Table(TableSource { path, test, .. }) | Self::Csv { path, test, .. } => {
@@ -391,8 +408,9 @@ impl Source {
         }
     }
 
-    /// Whether a run's schema would change how it is read: its columns, classes, scale or alphabet follow from the file.
-    /// Reads a text, which wants one for letters beyond the plain alphabet.
+    /// Returns whether the source should be read with a schema, because its columns, classes, scaling or
+    /// alphabet would otherwise come from local files. A text needs one only if it goes beyond the default
+    /// alphabet, so it is read to find out.
     pub fn wants_schema(&self) -> bool {
         match self {
             Self::Text { path, encoding, .. } => {
@@ -402,8 +420,8 @@ impl Source {
         }
     }
 
-    /// Whether it can be described for a run without a schema. An owner who gives `classes`, `mean` or `std` of a `csv`
-    /// or of Parquet files has decided.
+    /// Returns whether the source can take part in schema negotiation. A `csv` or Parquet source opts out by
+    /// setting `classes`, `mean` or `std`.
     pub fn can_tell(&self) -> bool {
         match self {
             Self::Table(_) | Self::Folder { .. } | Self::Text { .. } | Self::Leaf { .. } => true,
@@ -413,9 +431,12 @@ impl Source {
         }
     }
 
-    /// Describes the data of the site `site` for other machines; empty for data that need no schema. Rare values and
-    /// sums that could reveal a cell are withheld. A worker uses [`DescriptionHistory`](crate::DescriptionHistory), which
-    /// also protects the differences between its descriptions.
+    /// Describes the data of the site `site` for schema negotiation. The result is empty for data that needs
+    /// no schema.
+    ///
+    /// Rare values and sums that could reveal a cell are withheld. A worker uses
+    /// [`DescriptionHistory`](crate::DescriptionHistory), which also protects the differences between its
+    /// descriptions.
     pub fn tell(&self, run: &DataSpec, site: &str) -> Result<Vec<Site>, DataError> {
         Ok(disclosure::describe_site(self, run, site)?.0)
     }
@@ -453,14 +474,15 @@ impl Source {
         }
     }
 
-    /// Whether `mean` and `std` are missing where they may have to be measured on the data.
+    /// Returns whether the normalisation may have to be measured on the data, because `mean` or `std` is not
+    /// configured.
     pub fn measures(&self) -> bool {
         let given = self.overrides();
         let others = matches!(self, Self::Csv { .. } | Self::Table(_) | Self::Folder { .. });
         self.format().map_or(others, Reader::may_measure) && (given.mean.is_none() || given.std.is_none())
     }
 
-    /// Lends the reader of a source of images.
+    /// Calls `read` with the reader of an image source.
     pub(crate) fn with_reader<T>(
         &self,
         run: &DataSpec,
@@ -478,7 +500,8 @@ impl Source {
         }
     }
 
-    /// The reader of images for which sites agree on a schema; CIFAR has its published constants unless the run has one.
+    /// Returns the reader for an image source that negotiates a schema. CIFAR in Parquet files uses its
+    /// published constants instead, unless the run has a schema.
     pub(crate) fn named_images<'a>(
         &'a self,
         run: &'a DataSpec,
@@ -499,20 +522,15 @@ impl Source {
         }
     }
 
-    fn csv(&self) -> Option<csv::Table<'_>> {
-        let Self::Csv { path, test, label, key, header, .. } = self else { return None };
-        Some(csv::Table { path, test: test.as_deref(), label, key: key.as_deref(), header: *header })
-    }
-
-    /// Converts a CSV source for runs with a schema: columns are found by name, and the scale is the
-    /// schema's.
+    /// Converts a `csv` source to a `table` source, for runs with a schema. Columns are then matched by name
+    /// and scaled as the schema specifies. Other sources are returned unchanged.
     pub(crate) fn as_table(&self) -> Self {
         let Self::Csv { path, test, label, key, header, .. } = self else { return self.clone() };
         let keys = TableKeys {
             label: Some(label.clone()),
             key: key.clone(),
             header: Some(*header),
-            // Whole numbers in the label of this kind of table are classes.
+            // A `csv` source always has class labels, never regression targets.
             predicts: Some(Predicts::Classes),
             ..TableKeys::default()
         };

@@ -1,8 +1,18 @@
-//! Tables as people save them: by spreadsheets of any country, pandas, R, databases and instruments.
+//! Reads tables as saved by spreadsheets in any locale, pandas, R, databases and instruments.
 //!
-//! `text`, `book` and `parquet` make text of a file, `layout` finds the table in it, `rows` reads the cells, `columns` judges what
-//! each column holds, and `fit` gives a model the inputs that the run's schema wants. Content decides, never a file's
-//! ending; where it is ambiguous, the file is refused with the key that decides.
+//! Reading has five steps:
+//!
+//! 1. `text`, `book` or `parquet` converts the file to text.
+//! 2. `layout` detects the separator and header.
+//! 3. `rows` parses the cells.
+//! 4. `columns` infers each column's type.
+//! 5. `fit` converts the cells to the inputs that the run's schema specifies.
+//!
+//! The format is detected from the content, never from the extension. An ambiguous file is rejected with the
+//! configuration key that would resolve it.
+//!
+//! `numeric` loads `kind = "csv"` sources. It shares the record parser in `parts`, but detects and infers
+//! nothing.
 
 mod access;
 mod book;
@@ -16,6 +26,7 @@ mod label;
 mod layout;
 mod listing;
 mod load;
+mod numeric;
 mod origin;
 mod packed;
 mod parquet;
@@ -42,6 +53,7 @@ pub use spec::Predicts;
 pub(crate) use access::check_names;
 pub(crate) use listing::{ENDINGS, SplitTables, files, is_parquet, stem};
 pub(crate) use load::{Rows, Tables};
+pub(crate) use numeric::{NumericCsv, csv_header};
 pub(crate) use tabs::is_table;
 pub(crate) use text::decode;
 pub(crate) use tolerant::{file_labels, load as load_tolerant, positional_schema};
@@ -53,56 +65,59 @@ use spec::{
 };
 use std::{collections::BTreeMap, path::PathBuf};
 
-/// Decisions of a table's owner; all else is read off the table.
+/// Options that control how a table is read. Anything not set is detected from the file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TableKeys {
-    /// The column to predict; default: the one that is called like one (`diagnosis`, `label`, …), or the last.
+    /// The column to predict. Default: the column with a conventional name (`diagnosis`, `label`, …), or else
+    /// the last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// A column that names the natural client of each row; it is no input.
+    /// A column that identifies each row's natural client. It is not used as an input.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Columns that no run may use: not as inputs, and as the label only if `label` names them.
+    /// Columns that no run may use as inputs. They can be the label only if `label` names them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leave_out: Vec<String>,
-    /// The only columns that are inputs.
+    /// The only columns that may be used as inputs. Default: all usable columns.
     #[serde(default, rename = "use", skip_serializing_if = "Vec::is_empty")]
     pub only: Vec<String>,
-    /// Names in the run's schema for columns of this table: `{ crp = "CRP (mg/l)" }`.
+    /// Maps column names in the run's schema to this table's names, as in `{ crp = "CRP (mg/l)" }`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub columns: BTreeMap<String, String>,
-    /// Names in the run's schema for classes of this table: `{ malignant = "bösartig" }`.
+    /// Maps class names in the run's schema to this table's names, as in `{ malignant = "bösartig" }`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub classes: BTreeMap<String, String>,
-    /// Whether the first line names the columns.
+    /// Whether the first line names the columns. Default: detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub header: Option<bool>,
-    /// The text's encoding, e.g. `windows-1250`.
+    /// The text encoding, such as `windows-1250`. Default: detected among UTF-8, UTF-16 and Windows-1252.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encoding: Option<String>,
-    /// Separator of the cells.
+    /// The cell separator: a comma, semicolon, tab, vertical bar or space. Default: detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub separator: Option<char>,
-    /// The decimal mark, `.` or `,`.
+    /// The decimal mark, `.` or `,`. Default: detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decimal: Option<char>,
-    /// Order in dates such as 03/04/2024, of a column that `use` names.
+    /// How to read dates such as 03/04/2024: `day-first` or `month-first`. It applies to date columns listed
+    /// in `use`. Default: detected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dates: Option<DateOrder>,
-    /// Cells that count as empty, beside the usual ones.
+    /// Extra cell values to treat as missing, in addition to the usual ones such as `NA`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<String>,
-    /// Whether whole numbers in the column to predict are classes or a quantity.
+    /// Whether an integer label column holds `classes` or a `number` for regression. Default: inferred from
+    /// its values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub predicts: Option<Predicts>,
-    /// The sheet of a workbook; default: the first that holds a table.
+    /// The name of the sheet to read from a workbook. Default: the first sheet that holds a table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sheet: Option<String>,
 }
 
 impl TableKeys {
-    /// The column of this table that `columns` assigns to a name in a run's schema.
+    /// Returns the local column that `columns` maps a schema name to, if any.
     fn alias_target(&self, name: &str) -> Option<&str> {
         let alias = self.columns.iter().find(|(alias, _)| fold_name(alias) == fold_name(name));
         alias.map(|(_, local)| local.as_str())
@@ -118,7 +133,7 @@ impl TableKeys {
         self.leave_out.iter().any(|excluded| fold_name(excluded) == fold_name(name))
     }
 
-    /// Tells columns and classes by the names that the owner has given them for runs.
+    /// Replaces local column and class names in a description with their configured schema names.
     fn translated(&self, mut told: Description) -> Description {
         for column in told.columns.iter_mut().chain([&mut told.label]) {
             let known = self.columns.iter().find(|(_, own)| fold_name(own) == fold_name(&column.name));
@@ -137,29 +152,29 @@ impl TableKeys {
     }
 }
 
-/// Place of a table, and its owner's decisions about it.
+/// The location of a table and the options for reading it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Written")]
 pub struct TableSource {
-    /// The file, or a folder with a table for each natural client or with those of each split.
+    /// The table file, or a folder with one table per natural client or per split.
     pub path: PathBuf,
-    /// The table that is held out; default: every tenth row of `path`, which training then leaves out.
+    /// The test table. Default: every tenth row of `path` is held out from training.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub test: Option<PathBuf>,
-    /// The owner's decisions.
+    /// The options for reading the table.
     #[serde(flatten)]
     pub keys: TableKeys,
 }
 
 impl TableSource {
-    /// The source as a run reads it, whose word on the column to predict holds at every site.
+    /// Returns the source with the run's `predicts` applied, which overrides the local setting.
     pub(crate) fn read_for(&self, run: &DataSpec) -> Self {
         let keys = TableKeys { predicts: run.predicts.or(self.keys.predicts), ..self.keys.clone() };
         Self { keys, ..self.clone() }
     }
 }
 
-/// The table of a configuration; a flattened structure would let unknown keys pass.
+/// The serialised form of `TableSource`. Flattening `TableKeys` directly would accept unknown keys.
 #[derive(Deserialize)]
 struct Written {
     path: PathBuf,

@@ -1,20 +1,22 @@
-//! A text in parts that end where a record does, so that all cores read it and little of it is in memory.
+//! Splits delimited text into chunks and parses their records.
+//!
+//! Chunks end at record boundaries, so they can be parsed in parallel and only a few need to be in memory.
 
-use super::Refusal;
+use super::{Refusal, layout};
 use std::io::Read;
 
-/// Length of a part: its cells fit into a processor's cache.
+/// Target size of a chunk in bytes, chosen so that its cells fit in the CPU cache.
 const PART: usize = 1 << 20;
-/// Length of the first part, in which the table's form is looked for.
+/// Target size of the first chunk in bytes. It covers the text from which the layout is detected.
 const FIRST: usize = 4 << 20;
-/// Least that is left for the last part, which ends with the notes below a table.
+/// Minimum size of the last chunk in bytes, so that it contains any notes below the table.
 const REST: usize = 64 << 10;
-/// Longest record that is read.
+/// Maximum size of a record, in bytes.
 const LONGEST: usize = 64 << 20;
 
-/// A text that can be read from its beginning as often as is needed.
+/// Text that can be read from the start any number of times.
 pub(super) trait TextSource {
-    /// Opens it.
+    /// Returns a reader positioned at the start of the text.
     fn open(&self) -> Result<Box<dyn Read + Send + '_>, Refusal>;
 }
 
@@ -24,33 +26,40 @@ impl TextSource for &str {
     }
 }
 
-/// A part of the text.
+/// A chunk of text that holds whole records.
 #[derive(Debug, Default)]
 pub(super) struct TextPart {
     pub(super) bytes: Vec<u8>,
-    /// Number of its first line, from 1.
+    /// The one-based number of the chunk's first line.
     pub(super) line: usize,
     pub(super) is_first: bool,
     pub(super) is_last: bool,
 }
 
-/// The parts of a text, one after the other.
+/// A reader that splits text into consecutive chunks.
 pub(super) struct TextParts<'a> {
     source: Box<dyn Read + Send + 'a>,
-    /// Separator of the cells; without one, parts end where any line does.
+    /// The cell separator. With `None`, quotes are ignored and a chunk may end at any line feed.
     separator: Option<u8>,
-    /// Beginning of the next part.
+    /// Bytes already read that belong to the next chunk.
     rest: Vec<u8>,
     line: usize,
     has_ended: bool,
+    /// Maximum size of a record, in bytes.
+    longest: usize,
 }
 
 impl<'a> TextParts<'a> {
     pub(super) fn new(source: Box<dyn Read + Send + 'a>, separator: Option<u8>) -> Self {
-        Self { source, separator, rest: Vec::new(), line: 1, has_ended: false }
+        Self { source, separator, rest: Vec::new(), line: 1, has_ended: false, longest: LONGEST }
     }
 
-    /// Up to `count` parts.
+    /// Removes the limit on the size of a record. Text without line feeds is then read as a single chunk.
+    pub(super) fn without_record_limit(self) -> Self {
+        Self { longest: usize::MAX, ..self }
+    }
+
+    /// Reads up to `count` chunks. Returns an empty list at the end of the text.
     pub(super) fn some(&mut self, count: usize) -> Result<Vec<TextPart>, Refusal> {
         let mut parts = Vec::new();
         while parts.len() < count && !self.has_ended {
@@ -75,7 +84,7 @@ impl<'a> TextParts<'a> {
                 self.line += memchr::memchr_iter(b'\n', &bytes).count();
                 return Ok(TextPart { bytes, line, is_first, is_last: self.has_ended });
             }
-            if bytes.len() - REST - end > LONGEST {
+            if bytes.len() - REST - end > self.longest {
                 let line = line + memchr::memchr_iter(b'\n', &bytes[..end]).count();
                 let said = format!(
                     "the row in line {line} has more than {} MB: is this a table, and is every quote closed?",
@@ -87,12 +96,12 @@ impl<'a> TextParts<'a> {
         }
     }
 
-    /// End of the last record, 0 if none ends: behind a line feed outside of quoted cells. Only a quote at the start of
-    /// a cell opens one, and a doubled quote does not close it.
+    /// Returns the offset after the last line feed outside a quoted cell, or 0 if there is none. A quote
+    /// opens a quoted cell only at the start of a cell, and a doubled quote does not close it.
     fn cut(&self, bytes: &[u8]) -> usize {
         let line_end = |from: usize, to: usize| Some(from + memchr::memrchr(b'\n', &bytes[from..to])? + 1);
         let Some(separator) = self.separator else { return line_end(0, bytes.len()).unwrap_or(0) };
-        // `closed` is behind the last quoted cell.
+        // `closed` is the offset after the last quoted cell.
         let mut end = 0;
         let mut closed = 0;
         let mut is_open = false;
@@ -107,10 +116,40 @@ impl<'a> TextParts<'a> {
     }
 }
 
+/// Parses the records of one chunk and tracks their line numbers. Empty lines are skipped.
+pub(super) struct RecordReader<'a> {
+    bytes: &'a [u8],
+    reader: csv::Reader<&'a [u8]>,
+    record: csv::ByteRecord,
+    /// The number of the line at the offset `counted`.
+    line: usize,
+    counted: usize,
+}
+
+impl<'a> RecordReader<'a> {
+    pub(super) fn new(bytes: &'a [u8], separator: u8, first_line: usize) -> Self {
+        let reader = layout::reader(bytes, separator);
+        Self { bytes, reader, record: csv::ByteRecord::new(), line: first_line, counted: 0 }
+    }
+
+    /// Returns the next record and the line on which it starts.
+    pub(super) fn next_record(&mut self) -> Option<(usize, &csv::ByteRecord)> {
+        let found = self.reader.read_byte_record(&mut self.record);
+        if !found.expect("a flexible reader of bytes in memory cannot fail") {
+            return None;
+        }
+        // The `csv` crate reports the position before any empty lines, and before the LF of a preceding CRLF.
+        let from = self.record.position().map_or(0, csv::Position::byte) as usize;
+        let start = from + self.bytes[from..].iter().take_while(|byte| b"\r\n".contains(byte)).count();
+        self.line += memchr::memchr_iter(b'\n', &self.bytes[self.counted..start]).count();
+        self.counted = start;
+        Some((self.line, &self.record))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::layout;
 
     #[test]
     fn parts_end_where_records_do() {

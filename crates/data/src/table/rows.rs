@@ -1,48 +1,47 @@
-//! Cells to columns: on all cores, and in one pass where no cell is in quotes.
+//! Parses text into columns in parallel, with a single-pass fast path for chunks without quotes.
 //!
-//! The text comes in parts that end where a record does, so the result does not depend on their number, and no more than
-//! a few of them are in memory.
+//! The text arrives in chunks that end at record boundaries. The result does not depend on the number of
+//! chunks, and only a few are in memory at once.
 
 use super::{
     Refusal, cell,
     cell::Mark,
-    layout,
     layout::Layout,
     packed::{Cells, GAP, TENS, of_word, word_of},
-    parts::{TextPart, TextParts},
+    parts::{RecordReader, TextPart, TextParts},
 };
 use rayon::prelude::*;
 use std::collections::BTreeMap;
 
-/// Parts that are in memory, for each core.
+/// Number of chunks read at a time per thread.
 const PARTS: usize = 4;
-/// Decimals of a number whose digits nobody counted.
+/// Marker for an unknown number of decimal places.
 const UNKNOWN: u8 = u8::MAX;
-/// Short words that are found without a search.
+/// Number of slots in the cache of recently seen short words.
 const RECENT: usize = 16;
 
-/// A column as read.
+/// The parsed cells of a column, before type inference.
 #[derive(Debug, Default)]
 pub(super) struct RawColumn {
-    /// Numbers, and what [`word_of`] knows.
+    /// The cells, each a number or a word id (see [`word_of`]).
     pub(super) cells: Cells,
-    /// Different words in the order of their first cells.
+    /// The distinct non-numeric values, in order of first appearance.
     pub(super) words: Vec<String>,
-    /// Cells that hold each word, by its number; the first counts gaps.
+    /// Number of cells with each word id. Entry 0 counts empty cells.
     pub(super) counts: Vec<usize>,
     index: BTreeMap<Box<[u8]>, u32>,
 }
 
-/// The first cell that says something of the decimal mark.
+/// The first cell that gave a particular kind of evidence about the decimal mark.
 #[derive(Debug, Clone)]
 pub(super) struct Clue {
-    /// Line in which its row begins.
+    /// The line on which the cell's row starts.
     pub(super) line: usize,
     pub(super) column: usize,
     pub(super) cell: String,
 }
 
-/// Clues by what they say.
+/// The first cell seen for each kind of decimal mark evidence.
 #[derive(Debug, Default)]
 pub(super) struct Evidence(BTreeMap<u8, Clue>);
 
@@ -59,13 +58,14 @@ impl Evidence {
 }
 
 impl RawColumn {
-    /// Words that stand in a cell, each with its number; a line that was taken away leaves others behind.
+    /// Iterates over the words that still occur in a cell, with their ids. Removing rows can leave unused
+    /// words.
     pub(super) fn used_words(&self) -> impl Iterator<Item = (usize, &str)> {
         let all = (1..).zip(&self.words).zip(self.counts.iter().skip(1));
         all.filter(|(_, count)| **count > 0).map(|((number, word), _)| (number, word.as_str()))
     }
 
-    /// Cells that are numbers.
+    /// Counts the numeric cells.
     pub(super) fn numbers(&self) -> usize {
         self.cells.len() - self.counts.iter().sum::<usize>()
     }
@@ -88,7 +88,7 @@ impl RawColumn {
         number
     }
 
-    /// Adds the cells of the next part.
+    /// Appends the cells of the next chunk, translating its word ids to this column's.
     fn append(&mut self, part: PartColumn) {
         let PartColumn { mut cells, decimals, words, has_words, .. } = part;
         if has_words {
@@ -107,16 +107,16 @@ impl RawColumn {
     }
 }
 
-/// Cells of a column in one part of the text.
+/// The cells of one column within one chunk.
 #[derive(Debug)]
 struct PartColumn {
     cells: Vec<f64>,
-    /// Most digits behind a decimal mark.
+    /// Maximum number of decimal places.
     decimals: u8,
     has_words: bool,
     words: Vec<String>,
     index: BTreeMap<Box<[u8]>, u32>,
-    /// Short words that came last, by a hash, with their numbers.
+    /// A direct-mapped cache from recent short words to their ids.
     recent: [(u128, u32); RECENT],
 }
 
@@ -132,7 +132,7 @@ impl PartColumn {
         self.cells.push(GAP);
     }
 
-    /// Adds a word; gives it if it is a new one.
+    /// Appends a non-numeric cell. Returns the word if this is its first occurrence.
     fn word(&mut self, cell: &[u8]) -> Option<&str> {
         self.has_words = true;
         let known = self.words.len();
@@ -161,7 +161,7 @@ impl PartColumn {
     }
 }
 
-/// A word of up to 15 bytes as a number, with its length.
+/// Packs a word of up to 15 bytes, and its length, into one integer.
 fn short(word: &[u8]) -> Option<u128> {
     let mut bytes = [0; 16];
     bytes[..15].get_mut(..word.len())?.copy_from_slice(word);
@@ -169,16 +169,16 @@ fn short(word: &[u8]) -> Option<u128> {
     Some(u128::from_le_bytes(bytes))
 }
 
-/// A number as it stands in a cell.
+/// A parsed number and details of its notation.
 #[derive(Clone, Copy)]
 struct Digits {
     x: f64,
     mark: Mark,
-    /// Digits behind the decimal mark.
+    /// Number of decimal places.
     decimals: u8,
 }
 
-/// The number of an ordinary cell, and whether its mark could part thousands.
+/// Parses a number without a unit or thousands separators, and notes whether its decimal mark is ambiguous.
 fn plain(cell: &[u8], decimal: u8) -> Option<Digits> {
     let digits = cell.strip_prefix(b"-").unwrap_or(cell);
     if !(1..=40).contains(&digits.len())
@@ -227,7 +227,7 @@ pub(super) fn plain_number(cell: &str, decimal: u8) -> Option<(f64, Mark)> {
     plain(cell.as_bytes(), decimal).map(|digits| (digits.x, digits.mark))
 }
 
-/// Removes the blanks around a cell, those of Unicode too.
+/// Trims whitespace around a cell, including Unicode whitespace.
 fn trimmed(cell: &[u8]) -> &[u8] {
     match (cell.first(), cell.last()) {
         (Some(b'!'..=b'~'), Some(b'!'..=b'~')) => cell,
@@ -235,7 +235,8 @@ fn trimmed(cell: &[u8]) -> &[u8] {
     }
 }
 
-/// Reads a number in one pass, for digits up to the next separator; gives where they end, too.
+/// Scans the cell that starts at `from` in a single pass. Returns its end offset and, if it is a simple
+/// number, its value.
 fn scan(line: &[u8], from: usize, separator: u8, decimal: u8) -> (usize, Option<Digits>) {
     let negative = line.get(from) == Some(&b'-');
     let first = from + usize::from(negative);
@@ -260,7 +261,7 @@ fn scan(line: &[u8], from: usize, separator: u8, decimal: u8) -> (usize, Option<
     if !(1..=15).contains(&count) || count > 1 && line[first] == b'0' && line[first + 1].is_ascii_digit() {
         return (at, None);
     }
-    // Both are exact, so the quotient is the nearest number.
+    // Both operands are exact, so the quotient is correctly rounded.
     let x = digits as f64 / TENS[behind];
     let either =
         behind == 3 && dot.is_some_and(|dot| (1..=3).contains(&(dot - first))) && line[first] != b'0';
@@ -274,26 +275,27 @@ fn scan(line: &[u8], from: usize, separator: u8, decimal: u8) -> (usize, Option<
     (at, Some(Digits { x: if negative { -x } else { x }, mark, decimals: behind as u8 }))
 }
 
-/// The last row is short and has no end of line; a note below the table follows an empty line.
+/// Returns whether the file looks truncated: its last row is short and has no line end. A short line after an
+/// empty line is a note instead.
 fn is_cut(text: &[u8], cells: usize, width: usize) -> bool {
     let before = memchr::memrchr(b'\n', text).map_or(&b""[..], |end| &text[..end]);
     let before = before.strip_suffix(b"\r").unwrap_or(before);
     cells < width && !text.ends_with(b"\n") && !before.ends_with(b"\n")
 }
 
-/// Content of a table.
+/// The parsed contents of a table.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     pub(super) columns: Vec<RawColumn>,
     pub(super) len: usize,
-    /// Line in which each row begins.
+    /// The line on which each row starts.
     pub(super) lines: Vec<u32>,
-    /// Notes below the table.
+    /// Number of note lines below the table.
     pub(super) below: usize,
     pub(super) evidence: Evidence,
 }
 
-/// Reads all parts, some at a time on all cores, and puts them together in order; nothing if the text is not UTF-8.
+/// Parses all chunks in parallel batches and joins them in order. Returns `None` if the text is not UTF-8.
 pub(super) fn read(mut parts: TextParts<'_>, layout: &Layout, decimal: u8) -> Result<Option<Rows>, Refusal> {
     let columns = (0..layout.width).map(|_| RawColumn::default()).collect();
     let mut whole = Rows { columns, ..Rows::default() };
@@ -307,7 +309,7 @@ pub(super) fn read(mut parts: TextParts<'_>, layout: &Layout, decimal: u8) -> Re
         whole.append(read);
         these = next?;
     }
-    // Nobody looks for words any more.
+    // The word indices are only needed while parsing.
     whole.columns.iter_mut().for_each(|column| column.index.clear());
     Ok(Some(whole))
 }
@@ -329,33 +331,33 @@ impl Rows {
     }
 }
 
-/// Rows of one part of the text.
+/// The parsed rows of one chunk.
 struct PartRows<'a> {
     layout: &'a Layout,
     decimal: u8,
-    /// Records above the first row.
+    /// Number of title, header and unit records still to skip.
     skip: usize,
     columns: Vec<PartColumn>,
     lines: Vec<u32>,
     evidence: Evidence,
-    /// Kinds of evidence that were met, as bits.
+    /// Bit set of the kinds of decimal mark evidence seen so far.
     seen: u8,
     last_cells: usize,
-    /// Rows with one cell: notes, unless more rows follow.
+    /// Pending rows with a single value. They are footnotes unless a regular row follows.
     sparse: Vec<(usize, csv::ByteRecord)>,
 }
 
 impl<'a> PartRows<'a> {
-    /// Reads a part; nothing if it is not UTF-8.
+    /// Parses a chunk. Returns `None` if it is not UTF-8.
     fn read(part: &TextPart, layout: &'a Layout, decimal: u8) -> Result<Option<Self>, Refusal> {
         let bytes = &part.bytes[..];
         if std::str::from_utf8(bytes).is_err() {
             return Ok(None);
         }
-        // Room for all rows at once, by the length of the first ones.
+        // Preallocate for all rows, estimating their number from the start of the chunk.
         let head = &bytes[..bytes.len().min(64 << 10)];
         let expected = bytes.len() / head.len().max(1) * (memchr::memchr_iter(b'\n', head).count() + 1);
-        // A cell takes a byte at least: no beginning of a file makes this ask for more than eight times its size.
+        // A cell takes at least one byte, so this cap limits the allocation to eight times the chunk's size.
         let expected = expected.min(bytes.len() / layout.width + 1);
         let above = layout.above + usize::from(layout.header) + usize::from(layout.units);
         let mut rows = Self {
@@ -372,7 +374,10 @@ impl<'a> PartRows<'a> {
         if memchr::memchr(b'"', bytes).is_none() {
             rows.unquoted(bytes, part.line)?;
         } else {
-            rows.quoted(bytes, part.line)?;
+            let mut records = RecordReader::new(bytes, layout.separator, part.line);
+            while let Some((line, record)) = records.next_record() {
+                rows.record(record, line)?;
+            }
         }
         if !part.is_last {
             rows.flush()?;
@@ -451,25 +456,6 @@ impl<'a> PartRows<'a> {
         self.row(record, line)
     }
 
-    fn quoted(&mut self, bytes: &[u8], first_line: usize) -> Result<(), Refusal> {
-        let mut reader = layout::reader(bytes, self.layout.separator);
-        let mut record = csv::ByteRecord::new();
-        let mut line = first_line;
-        let mut counted = 0;
-        while reader
-            .read_byte_record(&mut record)
-            .map_err(|error| Refusal::new("damaged", error.to_string()))?
-        {
-            // The reader's own count is one too low where lines end with CR and LF, and its position is before them.
-            let from = record.position().map_or(0, csv::Position::byte) as usize;
-            let blank = bytes[from..].iter().take_while(|byte| b"\r\n".contains(byte)).count();
-            line += memchr::memchr_iter(b'\n', &bytes[counted..from + blank]).count();
-            counted = from + blank;
-            self.record(&record, line)?;
-        }
-        Ok(())
-    }
-
     fn unquoted(&mut self, bytes: &[u8], first_line: usize) -> Result<(), Refusal> {
         let separator = self.layout.separator;
         let width = self.layout.width;
@@ -483,7 +469,7 @@ impl<'a> PartRows<'a> {
             let mut at = 0;
             let mut next = 0;
             let mut filled = 0;
-            // Anything unusual goes the slow way.
+            // Fast path for a regular row. Anything else falls back to `record` below.
             while self.skip == 0 && self.sparse.is_empty() && at < width {
                 let (end, digits) = scan(line, next, separator, self.decimal);
                 filled += usize::from(end > next);

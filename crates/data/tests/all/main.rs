@@ -1,4 +1,4 @@
-//! Tests of the public interface, in one program: separate ones would each compile the same generic code.
+//! Integration tests of the public API. They form one binary, so that generic code is compiled only once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod clients;
@@ -6,6 +6,7 @@ mod digits;
 mod disclosure;
 mod excluded_columns;
 mod layouts;
+mod numeric_csv;
 mod parquet;
 mod partition;
 mod saved_images;
