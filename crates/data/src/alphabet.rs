@@ -1,4 +1,4 @@
-//! Characters of a text: how often each occurs, and the number that an alphabet gives it.
+//! Character frequencies of a text, and the mapping from characters to token ids.
 
 use spec::schema::{ALPHABET_MAX, LEAST, TextSchema};
 
@@ -21,23 +21,24 @@ impl Characters {
         Self(counts)
     }
 
-    /// Number of characters.
+    /// Returns the total number of characters.
     pub(crate) fn total(&self) -> u64 {
         self.0.iter().map(|count| u64::from(*count)).sum()
     }
 
-    /// Number of characters that an alphabet lacks.
+    /// Counts the characters that are not in the schema's alphabet.
     pub(crate) fn unknown(&self, schema: &TextSchema) -> u64 {
         let known = schema.alphabet.chars().filter_map(|character| self.0.get(character as usize));
         self.total() - known.map(|count| u64::from(*count)).sum::<u64>()
     }
 
-    /// Whether an alphabet has 99 % of the characters.
+    /// Returns whether the schema's alphabet covers at least 99 % of the characters.
     pub(crate) fn suit(&self, schema: &TextSchema) -> bool {
         100 * self.unknown(schema) <= self.total()
     }
 
-    /// Characters that occur at least [`LEAST`] times, by code point; the most frequent if an alphabet cannot hold all.
+    /// Returns the characters that occur at least [`LEAST`] times, sorted by code point. If there are too
+    /// many for an alphabet, the most frequent are kept.
     pub(crate) fn frequent(&self) -> String {
         let occurs = |code: u32| {
             let character =
@@ -46,7 +47,7 @@ impl Characters {
             (u64::from(count) >= LEAST).then_some((character, count))
         };
         let mut found: Vec<(char, u32)> = (0..self.0.len() as u32).filter_map(occurs).collect();
-        // The sort keeps the order of equals.
+        // The sort is stable, so ties stay in code point order.
         found.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         found.truncate(ALPHABET_MAX);
         let mut characters: Vec<char> = found.into_iter().map(|(character, _)| character).collect();
@@ -55,11 +56,11 @@ impl Characters {
     }
 }
 
-/// Number of each character in an alphabet, by code point.
+/// The token id of each character of an alphabet, indexed by code point.
 #[derive(Debug)]
 pub(crate) struct Numbers {
     known: Vec<u16>,
-    /// Number of all other characters.
+    /// The token id shared by all characters outside the alphabet.
     other: u16,
 }
 
@@ -74,7 +75,7 @@ impl Numbers {
         Self { known, other }
     }
 
-    /// Number of a character.
+    /// Returns the token id of a character.
     pub(crate) fn of(&self, character: char) -> u16 {
         self.known.get(character as usize).copied().unwrap_or(self.other)
     }

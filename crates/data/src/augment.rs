@@ -1,21 +1,21 @@
-//! Turns stored pixels into the numbers that a network sees: scale, normalise, flip, crop.
+//! Converts stored pixels to network inputs: scaling, normalisation, flips and crops.
 //!
-//! Augmentation is FL-Simulator's: a horizontal flip with probability ½, then
-//! with probability ½ a random crop after zero padding, both on normalised values (so the padding is
-//! the mean colour). Padding is 4, and 8 for images of 64 rows or more.
+//! Augmentation follows FL-Simulator: a horizontal flip with probability ½, then a random crop after zero
+//! padding with probability ½. Both act on normalised values, so the padding has the mean colour. The padding
+//! is 4 pixels, or 8 for images of 64 rows or more.
 
 use super::dataset::Normalisation;
 use super::random::{Rng, below, uniform};
 
-/// Augmentations that keep the meaning of an image.
+/// The augmentations that preserve an image's class.
 ///
-/// A mirrored 3 or 7 is no longer that digit, so greyscale sources (IDX, digits, greyscale Parquet and
-/// folders: mostly glyphs) are cropped only; colour sources (photographs) are flipped and cropped.
+/// A mirrored 3 or 7 is no longer that digit. Greyscale sources (IDX, digits, greyscale Parquet and folders)
+/// mostly hold glyphs, so they are only cropped. Colour sources hold photographs and are flipped and cropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Augment {
-    /// Horizontal flips.
+    /// Whether to apply random horizontal flips.
     pub flip: bool,
-    /// Crops after zero padding.
+    /// Whether to apply random crops after zero padding.
     pub crop: bool,
 }
 
@@ -30,11 +30,11 @@ impl Augment {
 /// Shape of one stored image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pixels {
-    /// Colour planes.
+    /// Number of colour channels.
     pub channels: usize,
-    /// Rows.
+    /// Height in pixels.
     pub height: usize,
-    /// Columns.
+    /// Width in pixels.
     pub width: usize,
 }
 
@@ -44,10 +44,10 @@ impl std::fmt::Display for Pixels {
     }
 }
 
-/// Flip and shift of an image, drawn by the augmentation.
+/// The random flip and shift that augmentation applies to one image.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Pose {
-    /// Whether left and right change places.
+    /// Whether the image is flipped horizontally.
     pub mirrored: bool,
     /// Rows and columns by which the source is shifted.
     pub shift: (isize, isize),
@@ -68,7 +68,7 @@ impl Pixels {
         self.channels * self.height * self.width
     }
 
-    /// `rows` of `pixels` as normalised `rows × channels × height × width`.
+    /// Returns the images at `rows` as a normalised `rows × channels × height × width` array.
     pub(crate) fn batch(
         self,
         pixels: &[u8],
@@ -79,7 +79,7 @@ impl Pixels {
         let tables = tables(normalisation);
         let poses = self.poses(rows.len(), augment);
         let mut dense = vec![0.0; rows.len() * self.len()];
-        // Gathered first: a copy overlaps its cache misses, lookups in a table do not.
+        // Gather the images first: cache misses overlap during a copy, but not during table lookups.
         let images: Vec<&[u8]> = rows.iter().map(|row| &pixels[row * self.len()..][..self.len()]).collect();
         let images = images.concat();
         let images = images.chunks_exact(self.len()).zip(poses);
@@ -89,7 +89,8 @@ impl Pixels {
         dense
     }
 
-    /// Draws what happens to so many images; nothing without a generator.
+    /// Samples a flip and shift for each of `count` images. Without a generator, the images are left
+    /// unchanged.
     pub(crate) fn poses(self, count: usize, augment: Option<(&mut Rng, Augment)>) -> Vec<Pose> {
         let padding = if self.height >= 64 { 8 } else { 4 };
         let mut poses = vec![Pose::default(); count];
@@ -99,7 +100,7 @@ impl Pixels {
         poses
     }
 
-    /// Writes one image; what the pose moves in from outside stays zero.
+    /// Writes one normalised, augmented image. Pixels shifted in from outside the image stay zero.
     fn place(self, image: &[u8], tables: &[[f32; 256]], pose: Pose, out: &mut [f32]) {
         let plane = self.height * self.width;
         let planes = image.chunks_exact(plane).zip(out.chunks_exact_mut(plane)).zip(tables);
@@ -126,7 +127,7 @@ fn shifted(position: usize, shift: isize, len: usize) -> Option<usize> {
     position.checked_add_signed(shift).filter(|&p| p < len)
 }
 
-/// The normalised value of each of the 256 pixel values, per channel.
+/// Returns a lookup table for each channel that maps the 256 pixel values to normalised values.
 pub fn tables(normalisation: &Normalisation) -> Vec<[f32; 256]> {
     let channels = normalisation.mean.iter().zip(&normalisation.std);
     channels.map(|(mean, std)| std::array::from_fn(|v| (v as f32 / 255.0 - mean) / std)).collect()
@@ -179,7 +180,7 @@ mod tests {
         let flips = poses.iter().filter(|p| p.mirrored).count();
         let moved = poses.iter().filter(|p| p.shift != (0, 0)).count();
         assert!((1850..2150).contains(&flips), "{flips}");
-        // Half of all, less the one shift in 81 that moves nothing.
+        // Half of the images are cropped, and one shift in 81 is zero.
         assert!((1820..2130).contains(&moved), "{moved}");
         assert!(poses.iter().any(|p| p.shift == (4, -4)) && poses.iter().all(|p| p.shift.0.abs() <= 4));
         let crop = Augment::for_channels(1);

@@ -1,7 +1,9 @@
-//! Blank records: how runs with noise at the worker treat a record that cannot be read.
+//! Blank records: placeholders for unreadable records in runs where the worker adds differential privacy
+//! noise.
 //!
-//! The noise hides what one record contributes to a sum. It does not hide an error message, a changed record count or a
-//! shifted held-out split. A tolerant reader therefore keeps such a record in its position and marks it as blank.
+//! The noise hides what one record contributes to a sum. It does not hide an error message, a changed record
+//! count or a shifted held-out split. A tolerant reader therefore keeps such a record in its position and
+//! marks it as blank.
 
 /// Label that readers give a blank record. It is neither a class nor the bits of a finite number.
 pub(crate) const BLANK: u32 = u32::MAX;

@@ -1,7 +1,7 @@
-//! One split of a data set in memory: compact, shared by all subsets, turned into numbers per batch.
+//! One split of a data set in memory, stored compactly and converted to floats one batch at a time.
 //!
-//! Pixels and characters stay as small as they are and subsets are index lists over one `Arc`, so that hundreds of
-//! simulated clients cost one copy of the data.
+//! Pixels and characters keep their stored size, and subsets are index lists over one `Arc`. Hundreds of
+//! simulated clients therefore share one copy of the data.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,63 +13,63 @@ use super::blank::BLANK;
 use super::random::Rng;
 use super::{Batch, DataInfo, FeatureNoise, Inputs, quantity};
 
-/// Numbers that are turned into bytes at a time.
+/// Number of values converted to bytes at a time while hashing.
 const CHUNK: usize = 1 << 14;
 
-/// Constants by which inputs are shifted and scaled: `(x − mean) / std`.
+/// Constants that standardise the inputs: `(x − mean) / std`.
 ///
-/// One number per colour channel (of pixels scaled to `0..=1`) or per feature column. Every worker of
-/// a federation must use the same constants, or their models mean different things.
+/// There is one entry per colour channel (for pixels scaled to `0..=1`) or per feature column. All workers of
+/// a federation must use the same constants, or their models are incompatible.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Normalisation {
-    /// Mean, which is subtracted.
+    /// The mean to subtract.
     pub mean: Vec<f32>,
-    /// Standard deviation, by which is divided; positive.
+    /// The standard deviation to divide by. Always positive.
     pub std: Vec<f32>,
 }
 
-/// Inputs of the examples, as they lie in memory.
+/// The in-memory representation of the examples' inputs.
 #[derive(Debug)]
 pub enum Store {
-    /// Examples × `shape`.
+    /// Images, stored as examples × `shape`.
     Pixels {
         /// Size of an image.
         shape: Pixels,
         /// Pixels, one byte for each value.
         bytes: Vec<u8>,
     },
-    /// Examples × `dimension`.
+    /// Feature vectors, stored as examples × `dimension`.
     Features {
-        /// Length of a vector.
+        /// Number of features per example.
         dimension: usize,
-        /// One vector after the other.
+        /// The feature vectors, concatenated.
         values: Vec<f32>,
     },
-    /// Characters and the first character of each window, behind which `sequence + 1` follow.
+    /// Windows into a text. Each window spans `sequence + 1` tokens: the inputs and the last target.
     Windows {
-        /// Characters in a window.
+        /// Number of input tokens in a window.
         sequence: usize,
         /// The whole text.
         tokens: Tokens,
-        /// Places in the text where windows begin.
+        /// The offset in `tokens` at which each window starts.
         starts: Vec<u32>,
     },
 }
 
-/// Numbers of characters, as small as the alphabet allows.
+/// The token ids of a text, in the smallest integer type that fits the alphabet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Tokens {
-    /// Numbers below 256.
+    /// Token ids below 256.
     Narrow(Vec<u8>),
-    /// Numbers below 65,536.
+    /// Token ids below 65,536.
     Wide(Vec<u16>),
 }
 
 impl Tokens {
-    /// Largest number of different characters that fit into bytes.
+    /// The largest vocabulary whose token ids fit in one byte.
     pub(crate) const NARROW: usize = 256;
 
-    /// Number of characters.
+    /// Returns the number of tokens.
     pub fn len(&self) -> usize {
         match self {
             Self::Narrow(tokens) => tokens.len(),
@@ -77,15 +77,15 @@ impl Tokens {
         }
     }
 
-    /// Whether there is no character.
+    /// Returns whether there are no tokens.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Appends the numbers of a part of the text.
+    /// Appends the token ids in the range `part` to `numbers`.
     ///
     /// # Panics
-    /// If the part does not lie in the text.
+    /// If the range is out of bounds.
     pub fn append_to(&self, numbers: &mut Vec<u32>, part: Range<usize>) {
         match self {
             Self::Narrow(tokens) => numbers.extend(tokens[part].iter().map(|&token| u32::from(token))),
@@ -94,16 +94,16 @@ impl Tokens {
     }
 }
 
-/// Natural keys: names, and the name of each example.
+/// The natural client (such as a writer or hospital) that each example belongs to.
 #[derive(Debug)]
 pub struct KeyColumn {
-    /// Every name once.
+    /// The distinct client names.
     pub names: Vec<String>,
-    /// Index of each example's name.
+    /// For each example, the index of its client in `names`.
     pub of: Vec<u32>,
 }
 
-/// All parts of a loaded split.
+/// The stored contents of a loaded split.
 #[derive(Debug)]
 pub struct DatasetParts {
     /// Shape of an input and number of classes.
@@ -112,20 +112,20 @@ pub struct DatasetParts {
     pub store: Store,
     /// Labels, one per example; empty for text.
     pub labels: Vec<u32>,
-    /// Natural keys, if the data has them.
+    /// The natural client of each example, if the data identifies clients.
     pub keys: Option<KeyColumn>,
-    /// Shift and scale of inputs; empty for text.
+    /// Input normalisation. Empty for text.
     pub normalisation: Normalisation,
-    /// Random changes of training images.
+    /// The augmentations applied to training images.
     pub augment: Augment,
 }
 
-/// Natural keys of a data set, as `Dataset::keys` returns them.
+/// The natural clients of a data set's examples, as returned by `Dataset::keys`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keys<'a> {
-    /// Every key of the data set, also those that a subset no longer contains.
+    /// All client names of the full data set, including those with no example in this subset.
     pub names: &'a [String],
-    /// Index in `names` of each example's key.
+    /// For each example, the index of its client in `names`.
     pub of: Vec<u32>,
 }
 
@@ -139,9 +139,9 @@ pub struct Dataset {
     flipped: bool,
     /// Noise on the inputs.
     noise: Option<FeatureNoise>,
-    /// Summary of what was read, in a line for people.
+    /// A human-readable, one-line summary of what was read.
     line: Option<Arc<str>>,
-    /// Schema by which other files are read like this one.
+    /// The schema needed to read other files in the same way.
     schema: Option<Arc<Schema>>,
 }
 
@@ -195,17 +195,18 @@ impl Dataset {
         Self { schema: schema.map(Arc::new), ..self }
     }
 
-    /// The schema by which other files are read like this one, if its source has one.
+    /// Returns the schema needed to read other files in the same way, if the source has one.
     pub fn schema(&self) -> Option<&Schema> {
         self.schema.as_deref()
     }
 
-    /// One line on what was read, for the owner of the data: it may name columns and classes.
+    /// Returns a one-line summary of what was read. It is meant for the data owner, because it may name
+    /// columns and classes.
     pub fn line(&self) -> Option<&str> {
         self.line.as_deref()
     }
 
-    /// Examples of noise, for checks and measurements of engines.
+    /// Creates a data set of random examples, for testing and benchmarking engines.
     pub fn of_noise(info: &DataInfo, examples: usize) -> Self {
         let draw = |n: usize, key: u64| (0..n as u64).map(move |i| algorithms::seed::mix(i ^ (key << 40)));
         let byte = |x: u64| (x >> 56) as u8;
@@ -242,11 +243,11 @@ impl Dataset {
         Self::new(DatasetParts { info: info.clone(), store, labels, keys: None, normalisation, augment })
     }
 
-    /// Feature vectors end to end, used as they are: for each its label, and the number of whoever it belongs
-    /// to, which is its natural key.
+    /// Creates a data set from concatenated feature vectors, without normalisation. Each example has a label
+    /// and an owner, whose number becomes its natural client key.
     ///
     /// # Panics
-    /// If there are not as many vectors and owners as labels.
+    /// If the numbers of vectors, owners and labels differ.
     pub fn of_features(
         dimension: usize,
         classes: usize,
@@ -266,7 +267,7 @@ impl Dataset {
         })
     }
 
-    /// Examples of which this program knows the classes alone, so that they can be divided.
+    /// Creates a data set with labels but no inputs, so that externally stored examples can be partitioned.
     pub fn of_labels(labels: Vec<u32>) -> Self {
         let classes = labels.iter().max().map_or(1, |most| *most as usize + 1);
         Self::new(DatasetParts {
@@ -279,7 +280,7 @@ impl Dataset {
         })
     }
 
-    /// Numbers of the examples in the data set that they were taken from.
+    /// Returns each example's index in the full data set.
     pub fn rows(&self) -> Vec<usize> {
         (0..self.len()).map(|i| self.row(i)).collect()
     }
@@ -289,12 +290,12 @@ impl Dataset {
         &self.parts.info
     }
 
-    /// The constants that `batch` applies; empty for text.
+    /// Returns the normalisation that `batch` applies. It is empty for text.
     pub fn normalisation(&self) -> &Normalisation {
         &self.parts.normalisation
     }
 
-    /// BLAKE3 of inputs and labels: equal for equal data.
+    /// Returns a BLAKE3 hash of the stored inputs and labels.
     pub fn digest(&self) -> String {
         let mut hash = blake3::Hasher::new();
         for part in self.parts.labels.chunks(CHUNK) {
@@ -318,7 +319,8 @@ impl Dataset {
         hash.finalize().to_hex()[..16].to_owned()
     }
 
-    /// BLAKE3 of what [`Self::digest`] leaves out: the schema, whose scale inputs have, and the client of each example.
+    /// Returns a BLAKE3 hash of what [`Self::digest`] omits: the schema, which determines the input scale,
+    /// and the client of each example.
     pub fn context_digest(&self) -> String {
         let mut hash = blake3::Hasher::new();
         hash.update(self.schema().map(Schema::to_json).unwrap_or_default().as_bytes());
@@ -344,12 +346,12 @@ impl Dataset {
         }
     }
 
-    /// Whether there is no example.
+    /// Returns whether there are no examples.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The class of each example; `None` for text, whose every position has its own target, and for numbers.
+    /// Returns the class of each example, or `None` for text and regression data.
     pub fn labels(&self) -> Option<Vec<u32>> {
         if let DataInfo::Text { .. } | DataInfo::Quantity { .. } = self.parts.info {
             return None;
@@ -357,7 +359,7 @@ impl Dataset {
         Some((0..self.len()).map(|i| self.label(self.row(i))).collect())
     }
 
-    /// Examples of each class, one entry per class of `info`; empty for text and numbers.
+    /// Counts the examples of each class of `info`. The result is empty for text and regression data.
     pub fn class_histogram(&self) -> Vec<usize> {
         let (DataInfo::Images { classes, .. } | DataInfo::Features { classes, .. }) = self.parts.info else {
             return Vec::new();
@@ -369,14 +371,14 @@ impl Dataset {
         histogram
     }
 
-    /// The natural key of each example, if the data carries one.
+    /// Returns the natural client of each example, if the data identifies clients.
     pub fn keys(&self) -> Option<Keys<'_>> {
         let column = self.parts.keys.as_ref()?;
         let of = (0..self.len()).map(|i| column.of[self.row(i)]).collect();
         Some(Keys { names: &column.names, of })
     }
 
-    /// The examples at `indices`, in that order; repetitions are allowed.
+    /// Returns a view of the examples at `indices`, in that order. Indices may repeat.
     ///
     /// # Panics
     /// If an index is not below `len`.
@@ -386,15 +388,15 @@ impl Dataset {
         Self { parts: Arc::clone(&self.parts), view: Some(view), ..self.clone() }
     }
 
-    /// Reverses the labels: of C classes, y becomes C − 1 − y. Byzantine clients of a simulation train on it.
-    /// Text stays as it is.
+    /// Flips the labels: with C classes, y becomes C − 1 − y. Simulated Byzantine clients train on the
+    /// result. Text is unchanged.
     #[must_use]
     pub fn flipped(self) -> Self {
         Self { flipped: !self.flipped, ..self }
     }
 
-    /// Adds noise to the inputs of the examples. Text has none, and a device that holds stored examples itself does
-    /// not know of it.
+    /// Adds noise to the inputs of the examples. It has no effect on text, or on a GPU that builds batches
+    /// from its own copy of the data.
     #[must_use]
     pub fn with_noise(self, noise: FeatureNoise) -> Self {
         Self { noise: Some(noise), ..self }
@@ -410,9 +412,9 @@ impl Dataset {
         }
     }
 
-    /// The examples at `indices` as one mini-batch: normalised, and augmented if a generator is given.
+    /// Returns the examples at `indices` as one normalised mini-batch, augmented if a generator is given.
     ///
-    /// Augmentation applies to images only; what it does depends on the source (`Source`).
+    /// Augmentation applies only to images and depends on the `Source`.
     ///
     /// # Panics
     /// If an index is not below `len`.
@@ -437,13 +439,13 @@ impl Dataset {
         }
     }
 
-    /// Stored examples from which [`Self::batch`] is made, for a device that holds them itself.
+    /// Returns the stored data behind [`Self::batch`], so that a GPU can keep its own copy.
     pub fn parts(&self) -> &Arc<DatasetParts> {
         &self.parts
     }
 
-    /// Index in the store, label (0 for text) and pose of each example of a batch; draws what [`Self::batch`]
-    /// draws.
+    /// Returns the storage index, label (0 for text) and augmentation of each example of a batch. Consumes
+    /// the same random numbers as [`Self::batch`].
     pub fn records(&self, indices: &[usize], augment: Option<&mut Rng>) -> Vec<(usize, u32, Pose)> {
         let poses = match &self.parts.store {
             Store::Pixels { shape, .. } => {
@@ -461,7 +463,7 @@ impl Dataset {
 
     fn labelled(&self, rows: &[usize], mut dense: Vec<f32>) -> Batch {
         if let Some(noise) = &self.noise {
-            // The columns of tables have a deviation of 1, whatever their units.
+            // Table columns are already standardised, so their noise needs no rescaling.
             let pixels = matches!(self.parts.store, Store::Pixels { .. });
             let scales = if pixels { self.parts.normalisation.std.as_slice() } else { &[1.0] };
             let each = dense.len() / rows.len().max(1);
@@ -473,7 +475,7 @@ impl Dataset {
         Batch { size: rows.len(), inputs: Inputs::Dense(dense), labels }
     }
 
-    /// Position in the store of the view's example `index`.
+    /// Maps an index in this subset to an index in the store.
     fn row(&self, index: usize) -> usize {
         if let Some(view) = &self.view {
             return view[index] as usize;

@@ -1,9 +1,9 @@
-//! The memory that a source needs when it is loaded for a run, estimated without loading it.
+//! Estimates the memory that a source needs for a run, without loading it.
 //!
-//! A run file can make data much larger than their files: a category becomes one number for each of its values, and
-//! images are scaled to any size. Counts and file sizes are rounded up, so that a decision based on the estimate reveals
-//! only the approximate size of the data. In a run with noise at the worker, the content of a cell or an image plays no
-//! other part.
+//! A run file can make data much larger than its files, because categories are one-hot encoded and images can
+//! be scaled to any size. Counts and file sizes are rounded up, so that a decision based on the estimate
+//! reveals only the approximate size of the data. If the worker adds differential privacy noise, the estimate
+//! does not otherwise depend on the content of any cell or image.
 
 use crate::{
     DataError, DataInfo, Inventory, Sheet, Source, TableKeys, folder,
@@ -25,15 +25,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Significant bits that are kept of a count, which therefore grows by at most an eighth.
+/// Number of significant bits kept when a count is rounded up. Rounding adds at most an eighth.
 const PRECISION: u32 = 4;
-/// Bytes of a record beside its inputs: label, client and its index in a partition.
+/// Bytes per record in addition to its inputs: label, client and index in a partition.
 const RECORD: u64 = 32;
-/// Bytes that a row needs while its table is parsed, beside its text.
+/// Bytes per row in addition to its text, while a table is parsed.
 const PARSED_ROW: u64 = 24;
-/// Bytes of each distinct word of a table, such as an identifier, while the table is parsed.
+/// Bytes per distinct non-numeric cell, such as an identifier, while a table is parsed.
 const PARSED_WORD: u64 = 160;
-/// Bytes of text that one thread has in hand while a table is parsed.
+/// Bytes of text that each thread buffers while a table is parsed.
 const TEXT_IN_FLIGHT: u64 = 8 << 20;
 /// Bytes of an image's path and other bookkeeping while a folder is read.
 const LISTED_IMAGE: u64 = 256;
@@ -43,13 +43,14 @@ const PARQUET_CELL: u64 = 12;
 const WORKBOOK_RATIO: u64 = 8;
 /// Images of a folder whose size is read.
 const SAMPLED_IMAGES: usize = 8;
-/// Channels, rows and columns of the images of CelebA, the data set of LEAF that has image files.
+/// Channels, height and width of the images in CelebA, the only LEAF data set with image files.
 const CELEBA: [u64; 3] = [3, 218, 178];
-/// Channels, rows and columns that are assumed for images whose own size is not read.
+/// Channels, height and width assumed for images whose actual size is not read.
 const TYPICAL_IMAGE: [u64; 3] = [3, 1_536, 2_048];
 /// Bytes of a file that are read at a time.
 const BLOCK: usize = 1 << 16;
-/// Start of a table from whose last block the share of words is taken. The first block may hold nothing but the header.
+/// Length of the table prefix whose last block is used to estimate the fraction of non-numeric cells. The
+/// first block is not used alone, because it may hold only the header.
 const SAMPLED_TEXT: u64 = 4 * BLOCK as u64;
 const GZIP: &[u8] = b"\x1f\x8b";
 const PARQUET: &[u8] = b"PAR1";
@@ -68,8 +69,8 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Estimates the memory of `source`, whose files are `inventory`, as the run `spec` reads it. A file that cannot be read
-    /// counts as empty: loading the source reports it.
+    /// Estimates the memory that `source` needs for the run `spec`. `inventory` lists its files. An
+    /// unreadable file counts as empty, because loading reports that error later.
     pub fn new(source: &Source, inventory: &Inventory, spec: &RunSpec) -> Self {
         let run = &spec.data;
         let files = inventory.files.as_slice();
@@ -117,7 +118,7 @@ fn total_size(files: &[(PathBuf, u64)]) -> u64 {
     round_up(files.iter().map(|(_, size)| size).sum())
 }
 
-/// Opens a file, and decompresses it if it is in gzip format. The flag says whether it is.
+/// Opens a file, decompressing it if it is gzipped. The returned flag is true for a gzip file.
 fn open(path: &Path) -> Option<(Box<dyn BufRead>, bool)> {
     // Reading a pipe would consume it.
     let mut file = BufReader::with_capacity(BLOCK, File::open(path.is_file().then_some(path)?).ok()?);
@@ -144,7 +145,7 @@ fn parquet_shape(path: &Path) -> Option<(u64, u64)> {
 /// Size of one file of a table.
 #[derive(Debug, Default)]
 struct TableSize {
-    /// Upper bound on its rows.
+    /// Upper bound on the number of rows.
     rows: u64,
     /// Bytes of the table as text.
     text: u64,
@@ -188,7 +189,8 @@ impl TableSize {
     }
 }
 
-/// Number of distinct cells that are not numbers in a block of a table. Its first line is a header or incomplete.
+/// Counts the distinct non-numeric cells in a block of a table. The first line is skipped, because it is a
+/// header or incomplete.
 fn count_words(block: &[u8]) -> usize {
     let rows = &block[memchr::memchr(b'\n', block).unwrap_or(0)..];
     let cells = rows.split(|byte| b",;\t|\r\n\"".contains(byte));
@@ -198,7 +200,7 @@ fn count_words(block: &[u8]) -> usize {
         .len()
 }
 
-/// Whether a block of a file is UTF-8, apart from characters that its edges cut.
+/// Returns whether a block is valid UTF-8, ignoring characters cut off at either end.
 fn is_utf8(block: &[u8]) -> bool {
     let cut = block.iter().take(3).take_while(|byte| **byte & 0xc0 == 0x80).count();
     std::str::from_utf8(&block[cut..]).err().is_none_or(|error| error.error_len().is_none())
@@ -213,14 +215,15 @@ fn tables(source: &Source, files: &[(PathBuf, u64)], keys: &TableKeys, spec: &Ru
     let records = total(&|size| size.rows);
     let text = total(&|size| size.text);
     let cells = total(&|size| {
-        // The tolerant reader holds the text, perhaps in two encodings, and keeps no words.
+        // The tolerant reader holds the whole text, possibly in two encodings, but does not intern cell
+        // values.
         if is_tolerant {
             return size.text.saturating_mul(3);
         }
         let copies = if size.is_read_whole { 3 } else { 1 };
         size.text.saturating_mul(copies).saturating_add(size.words.saturating_mul(PARSED_WORD))
     });
-    // Cells in flight are 64-bit numbers until they are packed.
+    // Cells are held as 64-bit numbers until they are compressed.
     let parsed = cells.saturating_add(4 * text.min(TEXT_IN_FLIGHT * rayon::current_num_threads() as u64));
     let inputs = match (spec.data.schema.as_ref().map(Schema::content), source) {
         (Some(Content::Table(schema)), _) => records.saturating_mul(4 * schema.dimension() as u64),
@@ -255,7 +258,7 @@ impl Encoded for ImageFile<'_> {
     }
 }
 
-/// The most channels, rows and columns among a few of these images.
+/// Returns the maximum channels, height and width over a small sample of the images.
 fn sampled_shape(paths: &[&Path]) -> [u64; 3] {
     let sampled = paths.iter().step_by(paths.len().div_ceil(SAMPLED_IMAGES).max(1));
     let frames = sampled.filter_map(|path| Frame::of(&ImageFile(path), None, Fit::default(), Some(8)).ok());
@@ -265,7 +268,8 @@ fn sampled_shape(paths: &[&Path]) -> [u64; 3] {
     })
 }
 
-/// The channels, rows and columns that a run gives images, and how they are fitted; `None` if they stay as they are.
+/// Returns the channels, height, width and resize mode that a run requests, or `None` if images keep their
+/// size.
 fn requested_shape(run: &DataSpec) -> Option<([u64; 3], Fit)> {
     if let Some(Content::Images(schema)) = run.schema.as_ref().map(Schema::content) {
         return Some((
@@ -274,17 +278,18 @@ fn requested_shape(run: &DataSpec) -> Option<([u64; 3], Fit)> {
         ));
     }
     let (height, width) = run.size?.rows_and_columns();
-    // One colour image makes all of them colour images.
+    // Assume colour, because a single colour image converts the whole set to colour.
     Some(([3, height as u64, width as u64], run.fit.unwrap_or_default()))
 }
 
-/// `count` encoded images, whose own channels, rows and columns are `original`.
+/// Estimates the memory for `count` encoded images whose channels, height and width are `original`.
 fn images(count: u64, original: [u64; 3], run: &DataSpec) -> Footprint {
     let records = round_up(count);
     let (shape, fit) = requested_shape(run).unwrap_or((original, Fit::default()));
     let [_, height, width] = shape.map(|extent| extent as f64);
     let [_, original_height, original_width] = original.map(|extent| round_up(extent) as f64);
-    // Cropping first scales an image until it covers the frame, which is far larger than a narrow frame.
+    // Cropping first scales an image to cover the target. For a narrow target, the scaled image is far larger
+    // than the result.
     let (scaled_height, scaled_width) = if fit == Fit::Crop {
         let scale = (height / original_height).max(width / original_width) * 1.125;
         (original_height * scale, original_width * scale)
@@ -328,7 +333,8 @@ fn leaf(files: &[(PathBuf, u64)], run: &DataSpec) -> Footprint {
         files.iter().filter(|(path, _)| !has_extension(path, &folder::ENDINGS)).cloned().collect();
     let bytes = total_size(&json);
     let pictures = images(json.iter().filter_map(|(path, _)| count_image_names(path)).sum(), CELEBA, run);
-    // Shades of grey take one byte for at least four characters; other numbers and texts take up to their own length.
+    // A greyscale pixel takes at least four characters in JSON and one byte in memory. Other values take at
+    // most their JSON length.
     let is_images = matches!(run.schema.as_ref().map(Schema::content), Some(Content::Images(_)));
     let inline = if is_images { bytes / 4 } else { bytes };
     Footprint {
@@ -338,7 +344,7 @@ fn leaf(files: &[(PathBuf, u64)], run: &DataSpec) -> Footprint {
     }
 }
 
-/// Number of strings in a JSON file that name an image. A file that names none in its first megabytes names none at all.
+/// Counts the image file names in a JSON file. Returns 0 if there are none in the first 16 MiB.
 fn count_image_names(path: &Path) -> Option<u64> {
     const SEARCHED: u64 = 16 << 20;
     let count = |most: u64| {

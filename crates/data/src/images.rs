@@ -1,7 +1,7 @@
-//! Rules that all image sources share: class count, shape check and normalisation constants.
+//! Logic shared by all image sources: class count, shape check and normalisation constants.
 //!
-//! A source only has to read pixels and labels (`Reader`); everything that must come out the same for
-//! the training and the test split is decided here, once.
+//! A source only reads pixels and labels, by implementing `Reader`. This module determines everything that
+//! must be the same for the training and test splits.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use super::dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store};
 use super::picture::Frame;
 use super::{DataError, DataInfo, Source, Split};
 
-/// More classes than this is taken for a damaged label.
+/// Maximum number of classes. A larger label is assumed to be corrupt.
 pub(crate) const MAX_CLASSES: usize = 1 << 16;
 
-/// One split as it lies in its files.
+/// The pixels and labels of one split, before validation and normalisation.
 #[derive(Debug)]
 pub(crate) struct RawImages {
     pub(crate) shape: Pixels,
@@ -26,17 +26,17 @@ pub(crate) struct RawImages {
     pub(crate) pixels: Vec<u8>,
     pub(crate) labels: Vec<u32>,
     pub(crate) keys: Option<KeyColumn>,
-    /// Summary of what was read, for people.
+    /// A human-readable summary of what was read.
     pub(crate) line: Option<String>,
 }
 
 impl RawImages {
-    /// Images whose files say nothing of clients and of the names of classes.
+    /// Creates a split without client keys or a summary.
     pub(crate) fn new(shape: Pixels, pixels: Vec<u8>, labels: Vec<u32>) -> Self {
         Self { shape, pixels, labels, keys: None, line: None }
     }
 
-    /// Marks the images whose label is not below `classes` as blank, and counts them in the line.
+    /// Marks the images whose label is not below `classes` as blank, and adds their count to the summary.
     fn blank_unknown_classes(&mut self, classes: usize) {
         let unknown = self.labels.iter_mut().filter(|label| **label as usize >= classes);
         let count = unknown.fold(0, |count, label| {
@@ -50,7 +50,7 @@ impl RawImages {
         }
     }
 
-    /// Adds the line on what was read.
+    /// Adds a summary with the image count, shape and number of classes.
     pub(crate) fn summed_up(self) -> Self {
         let classes: BTreeSet<&u32> = self.labels.iter().collect();
         let line = format!("{} images of {} in {} classes", self.labels.len(), self.shape, classes.len());
@@ -58,64 +58,65 @@ impl RawImages {
     }
 }
 
-/// Name and source of a recognised data set; `None`: it has another format.
+/// The name and source of a detected data set, or `None` if the data is in another format.
 pub(crate) type Detected = Option<Result<(String, Source), DataError>>;
 
-/// A format of images: how a folder of it is recognised.
+/// An image data set format and its detection function.
 pub(crate) struct Format {
-    /// Files that are looked for, for people.
+    /// The file names that identify the format, for error messages.
     pub(crate) files: &'static str,
-    /// Recognises a file, or a folder with these entries.
+    /// Detects the format from a path and, for a folder, its entries.
     pub(crate) detect: fn(&Path, &[PathBuf]) -> Detected,
 }
 
 /// A source of images.
 pub(crate) trait Reader {
-    /// Place of the data, for messages.
+    /// Returns the location of the data, for messages.
     fn path(&self) -> &Path;
 
     fn images(&self, split: Split) -> Result<RawImages, DataError>;
 
-    /// Labels alone; sources override it where that is cheaper.
+    /// Reads only the labels. Override it if that is cheaper than reading the images.
     fn labels(&self, split: Split) -> Result<Vec<u32>, DataError> {
         Ok(self.images(split)?.labels)
     }
 
-    /// Shape of the training images; sources override it where that is cheaper.
+    /// Returns the shape of the training images. Override it if that is cheaper than reading them.
     fn shape(&self) -> Result<Pixels, DataError> {
         Ok(self.images(Split::Train)?.shape)
     }
 
-    /// The number of classes, where the format itself says it.
+    /// Returns the number of classes, if the format determines it.
     fn fixed_classes(&self) -> Result<Option<usize>, DataError> {
         Ok(None)
     }
 
-    /// Published constants, if the data set is recognised by shape and number of classes.
+    /// Returns published normalisation constants, if the shape and class count identify a known data set.
     fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
         cifar_constants(shape, classes)
     }
 
-    /// Whether the constants may have to be measured on the data.
+    /// Returns whether the normalisation constants may have to be measured on the data.
     fn may_measure(&self) -> bool {
         true
     }
 
-    /// Keys of the configuration that replace what would be derived.
+    /// Returns the configured values that override those derived from the data.
     fn overrides(&self) -> Overrides<'_> {
         NONE
     }
 }
 
-/// A source of images in files of any form, whose classes have names: sites agree on a schema for it.
+/// A source of encoded images of any size, with named classes. Sites negotiate a schema for such sources.
 pub(crate) trait NamedImages: Reader {
-    /// Names of the classes, by their numbers.
+    /// Returns the class names, in index order.
     fn classes(&self) -> Result<Vec<String>, DataError>;
 
-    /// Common form of all images: the one that the run gives, or that of the training images.
+    /// Returns the format that all images are converted to. It comes from the run, or else from the training
+    /// images.
     fn frame(&self) -> Result<Frame, DataError>;
 
-    /// The schema by which other images are read as these were.
+    /// Returns the schema needed to read other images in the same way.
     fn schema_of(&self, normalisation: &Normalisation) -> Result<ImageSchema, DataError> {
         let Frame { shape: Pixels { channels, height, width }, fit, bits } = self.frame()?;
         let wide = |numbers: &[f32]| numbers.iter().map(|x| f64::from(*x)).collect();
@@ -125,18 +126,18 @@ pub(crate) trait NamedImages: Reader {
     }
 }
 
-/// Purpose for which images are read; it matters where none are held out by their owner.
+/// The purpose for which images are read. It decides the split when the data has no held-out folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reading {
-    /// One split, as a worker or coordinator has it: all of `train` is trained on.
+    /// One split, for a worker or coordinator. All of `train` is used for training.
     Split,
-    /// Both splits: without others to judge by, every tenth image of `train` is held out.
+    /// Both splits. If there are no test images, every tenth image of `train` is held out.
     Both,
-    /// Images on which nothing was trained: all are for testing.
+    /// Images that the model was not trained on. All of them are test images.
     Untrained,
 }
 
-/// Demands of a run on [`NamedImages`].
+/// A run's requirements for reading [`NamedImages`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Form<'a> {
     pub(crate) size: Option<Size>,
@@ -161,7 +162,7 @@ impl<'a> Form<'a> {
         }
     }
 
-    /// The scale of the run's schema, else published constants.
+    /// Returns the normalisation from the run's schema, or else published constants.
     pub(crate) fn constants(&self, shape: Pixels, classes: usize) -> Option<Normalisation> {
         self.schema.map(scale_of).or_else(|| cifar_constants(shape, classes))
     }
@@ -173,15 +174,15 @@ pub(crate) fn scale_of(schema: &ImageSchema) -> Normalisation {
     Normalisation { mean: narrow(&schema.mean), std: narrow(&schema.std) }
 }
 
-/// Tells whether an image belongs to a split, where every tenth one is held out.
+/// Returns whether the image at `index` belongs to `split` when every tenth image is held out.
 pub(crate) fn is_of_split(index: usize, split: Split) -> bool {
     (index % 10 == 9) == (split == Split::Test)
 }
 
-/// Beginning of the line on what was read: form, and images of each class.
+/// Formats the start of a data set's summary: the image shape and the number of images per class.
 pub(crate) fn counted(frame: Frame, classes: &[String], labels: &[u32]) -> String {
     let mut counts = vec![0; classes.len()];
-    // A label beyond the classes is refused later.
+    // Out-of-range labels are rejected later.
     for label in labels.iter().filter(|label| (**label as usize) < classes.len()) {
         counts[*label as usize] += 1;
     }
@@ -191,7 +192,7 @@ pub(crate) fn counted(frame: Frame, classes: &[String], labels: &[u32]) -> Strin
     format!("{} images of {}: {}{deep}", labels.len(), frame.shape, each.join(", "))
 }
 
-/// Keys of the configuration that replace what would be derived from the training split.
+/// Configured values that override those derived from the training split.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Overrides<'a> {
     pub(crate) classes: Option<usize>,
@@ -199,7 +200,7 @@ pub(crate) struct Overrides<'a> {
     pub(crate) std: Option<&'a [f32]>,
 }
 
-/// Nothing is configured.
+/// No overrides.
 pub(crate) const NONE: Overrides<'_> = Overrides { classes: None, mean: None, std: None };
 
 impl Overrides<'_> {
@@ -227,7 +228,7 @@ impl Overrides<'_> {
         }
     }
 
-    /// The configured constants, `None` if there are none.
+    /// Validates and returns the configured normalisation, or `None` if there is none.
     pub(crate) fn normalisation(&self, numbers: usize) -> Result<Option<Normalisation>, DataError> {
         let (mean, std) = match (self.mean, self.std) {
             (None, None) => return Ok(None),
@@ -250,7 +251,7 @@ impl Overrides<'_> {
     }
 }
 
-/// Input shape and number of classes, with as little reading as the source allows.
+/// Returns the input shape and number of classes, reading as little as the source allows.
 pub(crate) fn info(reader: &dyn Reader, overrides: Overrides<'_>) -> Result<DataInfo, DataError> {
     let Pixels { channels, height, width } = reader.shape()?;
     let classes = match reader.fixed_classes()? {
@@ -260,7 +261,7 @@ pub(crate) fn info(reader: &dyn Reader, overrides: Overrides<'_>) -> Result<Data
     Ok(DataInfo::Images { channels, height, width, classes })
 }
 
-/// Reads a split and decides what it shares with the other one.
+/// Loads a split, with the class count and normalisation of the training split.
 pub(crate) fn load(
     reader: &dyn Reader,
     overrides: Overrides<'_>,
@@ -269,7 +270,7 @@ pub(crate) fn load(
     load_with(reader, overrides, split, Tolerance::Strict)
 }
 
-/// Like [`load`]. If it is tolerant, an image whose label is not a class is blank.
+/// Like [`load`], but in tolerant mode an image with an invalid label becomes a blank record.
 pub(crate) fn load_with(
     reader: &dyn Reader,
     overrides: Overrides<'_>,
@@ -315,7 +316,8 @@ pub(crate) fn load_with(
     })
 }
 
-/// A folder may hold the test split alone (a coordinator's), as long as nothing must be derived.
+/// Checks that the test images have the shape of the training images. Passes if there is no training split,
+/// as is usual on a coordinator.
 fn check_shape(reader: &dyn Reader, test: Pixels) -> Result<(), DataError> {
     match reader.shape() {
         Err(DataError::Missing { .. }) => Ok(()),
@@ -359,7 +361,7 @@ pub(crate) fn measure(raw: &RawImages) -> Normalisation {
     let moments = sums.into_iter().map(|(sum, squares)| {
         let mean = sum as f64 / count;
         let variance = (squares as f64 / count - mean * mean).max(0.0);
-        // A constant channel has no scale of its own.
+        // A constant channel has zero variance, so it is left unscaled.
         let std = if variance > 0.0 { variance.sqrt() } else { 255.0 };
         ((mean / 255.0) as f32, (std / 255.0) as f32)
     });

@@ -1,4 +1,4 @@
-//! The files of a source with a fingerprint of their metadata, which shows that a loaded copy is out of date.
+//! Lists a source's files and fingerprints their metadata, to detect when a loaded copy is out of date.
 
 use crate::{Source, folder, table};
 use std::{
@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Levels of folders in which the parts of a table lie: `PATH/CLIENT/part.csv`.
+/// Maximum folder depth at which table files are found: `PATH/CLIENT/part.csv`.
 const TABLE_DEPTH: usize = 2;
 
 /// Hash of the names and metadata of a source's files. It changes when a file is added, removed, replaced or written
@@ -16,7 +16,7 @@ const TABLE_DEPTH: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint([u8; 32]);
 
-/// The files that a source may read, at one moment. No file is opened to make it.
+/// A snapshot of the files that a source may read. Building it does not open any file.
 #[derive(Debug)]
 pub struct Inventory {
     /// Path and size of each file.
@@ -84,7 +84,7 @@ impl Inventory {
     }
 }
 
-/// Whether a file in a source's folder may be part of the data. A log or a note beside the data is not.
+/// Returns whether a file in a source's folder may be part of the data, as opposed to a log or a note.
 fn may_read(source: &Source, path: &Path) -> bool {
     match source {
         Source::Table(_) | Source::Csv { .. } => has_extension(path, &table::ENDINGS),

@@ -1,16 +1,16 @@
-//! Reading of files whose content is held in memory: one that is too large is refused before it is read.
+//! Size limits for files that are read into memory. An oversized file is rejected before it is read.
 
 use super::DataError;
 use std::{fs, io::Read, path::Path};
 
-/// Largest file with one image, bytes.
+/// Maximum size of a file with one image, in bytes.
 pub(crate) const IMAGE: u64 = 1 << 30;
-/// Largest file with the pixels of many images, bytes.
+/// Maximum size of a file with the raw pixels of many images, in bytes.
 pub(crate) const PIXELS: u64 = 1 << 32;
-/// Longest string in a JSON file, bytes.
+/// Maximum length of a string in a JSON file, in bytes.
 const STRING: usize = 16 << 20;
 
-/// Reads a file of at most so many bytes.
+/// Reads a whole file, failing if it is larger than `most` bytes.
 pub(crate) fn read_whole(path: &Path, most: u64) -> Result<Vec<u8>, DataError> {
     let size = fs::metadata(path).map_err(DataError::read(path))?.len();
     if size > most {
@@ -19,10 +19,10 @@ pub(crate) fn read_whole(path: &Path, most: u64) -> Result<Vec<u8>, DataError> {
     fs::read(path).map_err(DataError::read(path))
 }
 
-/// JSON that is refused if a string in it does not end: a parser holds all of it.
+/// A reader that fails on an overlong JSON string, which the parser would otherwise buffer without limit.
 pub(crate) struct BoundedStrings<R> {
     source: R,
-    /// Bytes of the open string so far; `None` between strings.
+    /// Length in bytes of the current string so far, or `None` between strings.
     open: Option<usize>,
     is_escaped: bool,
 }
@@ -32,7 +32,7 @@ impl<R> BoundedStrings<R> {
         Self { source, open: None, is_escaped: false }
     }
 
-    /// Looks at the next bytes.
+    /// Updates the string state with the next bytes of input.
     fn pass(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let passed = match self.open {

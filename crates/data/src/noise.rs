@@ -1,25 +1,28 @@
-//! Feature noise as NIID-Bench has it (Li et al., "Federated Learning on Non-IID Data Silos", 2022): the inputs of client
-//! i of N get Gaussian noise of variance `level · i / N`, pixels in units from 0 to 1.
+//! Feature noise as defined by NIID-Bench (Li et al., "Federated Learning on Non-IID Data Silos", 2022).
 //!
-//! Each example has one draw, whatever the batch that it is in: what is added follows from seed, client and example.
+//! The inputs of client i of N get Gaussian noise of variance `level · i / N`, with pixels scaled to the
+//! range 0 to 1. The noise depends only on the seed, client and example, so an example gets the same noise in
+//! every batch.
 
 use crate::random::{normal, stream};
 
-/// Noise on the inputs of a client, or of everybody's held-out examples.
+/// Gaussian noise on the inputs of one client, or on the shared test set.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct FeatureNoise {
     /// Variance for the last client.
     pub level: f64,
     /// Number of clients, at least 1.
     pub clients: usize,
-    /// Client that has the examples, from 0; `None`: clients take turns, example after example.
+    /// Zero-based index of the client that owns the examples. With `None`, examples are assigned to clients
+    /// round-robin.
     pub client: Option<usize>,
-    /// Seed of the draws.
+    /// The random seed.
     pub seed: u64,
 }
 
 impl FeatureNoise {
-    /// Adds to the inputs of one example. They are divided by `scales`, each of which holds for an equal part of them.
+    /// Adds noise to the normalised inputs of one example. The inputs form one equal part per entry of
+    /// `scales`, and each part's noise is divided by its scale.
     pub(crate) fn add(&self, row: usize, inputs: &mut [f32], scales: &[f32]) {
         let client = self.client.unwrap_or(row % self.clients);
         let deviation = libm::sqrt(self.level * (client + 1) as f64 / self.clients as f64);

@@ -1,18 +1,18 @@
-//! Randomness of the data layer: who draws what, and how a draw becomes the same on every machine.
+//! Deterministic random number streams and samplers that give the same results on every machine.
 //!
-//! Every stream is named by a purpose and a few numbers (run seed, round, worker, …), so that no two
-//! uses share a stream and none depends on the order of calls. Transcendental functions come from
-//! `libm` (plain Rust), because the platform's differ in the last bit.
+//! Each stream is identified by a purpose and a few numbers (run seed, round, worker, …). No two uses share a
+//! stream, so results do not depend on the order of calls. Transcendental functions come from the pure-Rust
+//! `libm`, because platform implementations differ in the last bit.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
-/// The generator of everything random in the data layer.
+/// The random number generator used throughout this crate.
 pub type Rng = ChaCha8Rng;
 
-/// The stream named by `purpose` and `parts`.
+/// Returns the random stream identified by `purpose` and `parts`.
 ///
-/// Any difference in purpose, number or order of the parts gives an unrelated stream.
+/// Any change to the purpose, or to the values, number or order of the parts, gives an unrelated stream.
 pub fn stream(purpose: &str, parts: &[u64]) -> Rng {
     let mut hasher = blake3::Hasher::new_derive_key("starling data stream v1");
     hasher.update(&(purpose.len() as u64).to_le_bytes());
@@ -32,12 +32,12 @@ pub fn epoch_order(len: usize, parts: &[u64]) -> Vec<usize> {
     order
 }
 
-/// Uniform in `[0, 1)` with 53 random bits.
+/// Samples uniformly from `[0, 1)` with 53 random bits.
 pub(crate) fn uniform(rng: &mut Rng) -> f64 {
     (rng.next_u64() >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
 }
 
-/// Uniform in `0..bound`; the bias of the widening multiplication is below `bound / 2^64`.
+/// Samples uniformly from `0..bound`. The bias of the widening multiplication is below `bound / 2^64`.
 pub(crate) fn below(rng: &mut Rng, bound: usize) -> usize {
     ((u128::from(rng.next_u64()) * bound as u128) >> 64) as usize
 }
@@ -49,7 +49,7 @@ pub(crate) fn shuffle<T>(items: &mut [T], rng: &mut Rng) {
     }
 }
 
-/// Standard normal by Marsaglia's polar method.
+/// Samples a standard normal value by Marsaglia's polar method.
 pub(crate) fn normal(rng: &mut Rng) -> f64 {
     loop {
         let u = 2.0 * uniform(rng) - 1.0;
@@ -61,9 +61,9 @@ pub(crate) fn normal(rng: &mut Rng) -> f64 {
     }
 }
 
-/// Logarithm of a Gamma(`shape`, 1) variate (Marsaglia and Tsang 2000).
+/// Samples the logarithm of a Gamma(`shape`, 1) variate (Marsaglia and Tsang 2000).
 ///
-/// The logarithm, because for a shape of 0.01 most variates are below the smallest `f64`.
+/// The variate itself can underflow an `f64` for shapes as small as 0.01.
 fn log_gamma_variate(shape: f64, rng: &mut Rng) -> f64 {
     if shape < 1.0 {
         let boost = libm::log(1.0 - uniform(rng)) / shape;
@@ -85,7 +85,7 @@ fn log_gamma_variate(shape: f64, rng: &mut Rng) -> f64 {
     }
 }
 
-/// A point of the simplex from the symmetric Dirichlet distribution; `count` numbers that sum to 1.
+/// Samples `count` numbers that sum to 1 from the symmetric Dirichlet distribution.
 pub(crate) fn dirichlet(alpha: f64, count: usize, rng: &mut Rng) -> Vec<f64> {
     let logs: Vec<f64> = (0..count).map(|_| log_gamma_variate(alpha, rng)).collect();
     let top = logs.iter().copied().fold(f64::NEG_INFINITY, f64::max);

@@ -1,7 +1,7 @@
-//! Text as windows of characters, by speaker where the text has speakers.
+//! Reads text as fixed-length character windows, grouped by speaker if the text has speakers.
 //!
-//! The alphabet is that of the run's schema, on which clients agree without showing each other their texts. Without a
-//! schema it is the plain one: line feed, printable ASCII, and one number for all else.
+//! The alphabet comes from the run's schema, which clients negotiate without sharing their texts. Without a
+//! schema, the plain alphabet is used: line feed, printable ASCII, and one token for all other characters.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,43 +15,43 @@ use super::dataset::{Dataset, DatasetParts, KeyColumn, Normalisation, Store, Tok
 use super::table::decode;
 use super::{DataError, DataInfo, Split, TextKey};
 
-/// A line that opens a speech is no longer than this, characters.
+/// Maximum length of a speaker's name, in characters.
 const LONGEST_NAME: usize = 60;
 
-/// Most characters of a text; window positions are 32-bit.
+/// Maximum length of a text, because window offsets are 32-bit.
 const LONGEST_TEXT: usize = u32::MAX as usize;
 
 /// The byte order mark of UTF-8.
 const MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// A text and its characters.
+/// A decoded text file and its character counts.
 #[derive(Debug)]
 pub(crate) struct Text {
     path: PathBuf,
     content: String,
     characters: Characters,
-    /// Assumption about the encoding.
+    /// A note on the encoding, if it was guessed.
     remark: Option<String>,
-    /// Whether letters beyond the plain alphabet may be lost.
+    /// Whether the text was decoded lossily, so that non-ASCII letters may have been lost.
     is_coarse: bool,
 }
 
-/// Selection of a text's windows.
+/// Specifies how a text is cut into windows, and which of them to use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cut {
-    /// Rule that divides the text among natural clients.
+    /// How the text is split into natural clients.
     pub(crate) key: TextKey,
-    /// Half of the windows: of each speaker, the last tenth (at least one) is the test split.
+    /// The split to select. The last tenth of each speaker's windows, and at least one, is the test split.
     pub(crate) split: Split,
     /// Characters in a window.
     pub(crate) sequence: usize,
 }
 
 impl Text {
-    /// Reads a file in UTF-8, UTF-16 or Windows-1252, or in the `encoding` that its owner names.
+    /// Reads a file in UTF-8, UTF-16 or Windows-1252, or in the configured `encoding`.
     ///
-    /// A text that is plain but for 1 % is taken byte by byte: what is no UTF-8 is an unknown character. Models and
-    /// digests of such texts depend on that.
+    /// If the plain alphabet covers at least 99 % of the text, no encoding is detected and invalid UTF-8
+    /// becomes unknown characters. Existing models and digests depend on this.
     pub(crate) fn read(path: &Path, encoding: Option<&str>) -> Result<Self, DataError> {
         let bytes = read_bytes(path)?;
         if encoding.is_none() {
@@ -67,7 +67,7 @@ impl Text {
         Self::decode(path, bytes, encoding)
     }
 
-    /// Reads a file for a schema.
+    /// Reads a file, preserving non-ASCII letters unless the schema has the plain alphabet.
     pub(crate) fn read_for(
         schema: &TextSchema,
         path: &Path,
@@ -80,11 +80,11 @@ impl Text {
         }
     }
 
-    /// Reads a file with all its letters, of which a plain text may have a few, too.
+    /// Reads a file and preserves its non-ASCII letters, even if there are only a few.
     pub(crate) fn read_all(path: &Path, encoding: Option<&str>) -> Result<Self, DataError> {
         let read = Self::read(path, encoding)?;
         if read.is_coarse {
-            // A few damaged bytes are no reason to refuse it.
+            // Fall back to the lossy text instead of rejecting a file with a few corrupt bytes.
             Ok(Self::decode(path, read_bytes(path)?, encoding).unwrap_or(read))
         } else {
             Ok(read)
@@ -98,17 +98,17 @@ impl Text {
         Ok(Self { path: path.to_owned(), content, characters, remark, is_coarse: false })
     }
 
-    /// Its lines, without their ends.
+    /// Iterates over the lines, without their line ends.
     pub(crate) fn lines(&self) -> std::str::Lines<'_> {
         self.content.lines()
     }
 
-    /// Describes the text for who makes a schema.
+    /// Describes the text for schema negotiation.
     pub(crate) fn describe(&self, site: &str) -> TextSite {
         TextSite { site: site.to_owned(), characters: self.characters.frequent() }
     }
 
-    /// The schema that suits the text; `None` if the plain alphabet does.
+    /// Derives a schema from the text. Returns `None` if the plain alphabet is sufficient.
     pub(crate) fn schema(&self) -> Option<Schema> {
         let plain = TextSchema::plain();
         if self.characters.suit(&plain) {
@@ -118,9 +118,11 @@ impl Text {
         (*schema.content() != Content::Text(plain)).then_some(schema)
     }
 
-    /// The windows of one split, each `sequence` characters, of which the next is the target of the last.
+    /// Builds the data set of one split. Each window has `sequence` input characters, and each target is the
+    /// next character.
     ///
-    /// Windows do not overlap. Speakers with fewer than two windows are left out: they cannot be in both splits.
+    /// Windows do not overlap. Speakers with fewer than two windows are skipped, because they cannot appear
+    /// in both splits.
     pub(crate) fn dataset(&self, schema: &TextSchema, cut: Cut) -> Result<Dataset, DataError> {
         let numbers = Numbers::new(schema);
         let vocabulary = schema.vocabulary();
@@ -165,7 +167,7 @@ impl Text {
         Ok(windows)
     }
 
-    /// Summary of what was read, with a warning if the alphabet lacks over 1 % of it.
+    /// Formats a summary of the text, with a warning if more than 1 % of it is outside the alphabet.
     pub(crate) fn line(&self, schema: &TextSchema) -> String {
         let total = self.characters.total();
         let known = schema.vocabulary() - 1;
@@ -190,17 +192,17 @@ fn read_bytes(path: &Path) -> Result<Vec<u8>, DataError> {
     std::fs::read(path).map_err(DataError::read(path))
 }
 
-/// Ends lines with a line feed, which old Macs do with CR alone.
+/// Converts line ends to line feeds if the text uses only carriage returns, as old Macs do.
 fn with_line_feeds(text: Cow<'_, str>) -> Cow<'_, str> {
     if text.contains('\n') || !text.contains('\r') { text } else { text.replace('\r', "\n").into() }
 }
 
-/// Whether the text has speakers, for `detect`: two who open two speeches each, and half of the text is theirs. A report
-/// with a line `Summary:` has none.
+/// Returns whether the text is a dialogue. At least two speakers must have two speeches each, and speeches
+/// must make up half of the text. A report with a `Summary:` line does not qualify.
 pub(crate) fn has_speakers(path: &Path) -> Result<bool, DataError> {
     let text = match Text::read(path, None) {
         Ok(read) => read.content,
-        // Its owner may name the encoding later; line ends and colons are the same in most.
+        // The encoding may be configured later. Line ends and colons are the same in most encodings.
         Err(DataError::Table { .. }) => String::from_utf8_lossy(&read_bytes(path)?).into_owned(),
         Err(error) => return Err(error),
     };
@@ -218,12 +220,12 @@ pub(crate) fn has_speakers(path: &Path) -> Result<bool, DataError> {
     Ok(openings.values().filter(|times| **times > 1).count() > 1 && 2 * spoken >= text.chars().count())
 }
 
-/// The name in a line that can open a speech.
+/// Returns the name from a `NAME:` line.
 fn speaker(line: &str) -> Option<&str> {
     line.trim_end().strip_suffix(':').filter(|name| !name.is_empty() && name.chars().count() <= LONGEST_NAME)
 }
 
-/// Windows of a text, as numbers of a width that holds its alphabet.
+/// The windows of a text, as token ids of type `T`.
 struct Windows<T> {
     sequence: usize,
     split: Split,
@@ -275,10 +277,10 @@ impl<T: Copy> Windows<T> {
     }
 }
 
-/// The lines of each speaker in order; speakers in order of first appearance.
+/// Groups the lines by speaker, in order of first appearance.
 ///
-/// A block is a run of lines without an empty one. A first line `NAME:` opens a speech; a block
-/// without one continues the speech before it. Text before the first speaker belongs to nobody.
+/// Empty lines separate blocks. A block that starts with `NAME:` opens a speech, and any other block
+/// continues the previous speech. Text before the first speaker is dropped.
 fn speeches(text: &str) -> Vec<(&str, Vec<&str>)> {
     let mut speakers: Vec<(&str, Vec<&str>)> = Vec::new();
     let mut index: BTreeMap<&str, usize> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Chooses the tolerant reader of a source, for runs in which the worker adds the noise.
+//! Chooses the tolerant reader of a source, for runs in which the worker adds differential privacy noise.
 
 use crate::{
     DataError, Dataset, Source, Split,

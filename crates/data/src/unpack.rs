@@ -1,36 +1,38 @@
-//! Reads gzip files, and refuses those that expand without end.
+//! Decompresses gzip files, with a limit that rejects decompression bombs.
 
 use std::io::{Error, ErrorKind, Read, Result};
 
 use flate2::read::MultiGzDecoder;
 
-/// Bytes up to which every file may expand.
+/// Decompressed size that is allowed regardless of the compression ratio, in bytes.
 const SMALL: u64 = 64 << 20;
-/// Most bytes that a packed one may become beyond that; zeros become a thousand, tables and images some ten.
+/// Maximum compression ratio for larger files. Zeros compress about 1000-fold, and tables and images about
+/// tenfold.
 const RATIO: u64 = 500;
 
-/// The content of a gzip file.
+/// A gzip reader that enforces the decompression limit.
 #[derive(Debug)]
 pub(crate) struct Unpacked<R> {
     decoder: MultiGzDecoder<Counted<R>>,
     bytes: u64,
-    /// Whether little of it is in memory at a time, so that it may become as large as it likes.
+    /// Whether the content is streamed. The limit then does not apply, because little of it is in memory at
+    /// once.
     in_parts: bool,
 }
 
-/// Most bytes that a packed file of this size may become.
+/// Returns the maximum decompressed size for a file of `packed` bytes.
 pub(crate) fn most_unpacked(packed: u64) -> u64 {
     SMALL.max(packed.saturating_mul(RATIO))
 }
 
-/// Whether a file of this size becomes more than any data does.
+/// Returns whether a decompressed size exceeds the limit for a file of `packed` bytes.
 pub(crate) fn is_endless(packed: u64, unpacked: u64) -> bool {
     unpacked > most_unpacked(packed)
 }
 
-/// Complaint about a file that [`is_endless`].
+/// Returns the error message for a file that fails [`is_endless`].
 pub(crate) fn too_large() -> String {
-    format!("becomes more than {RATIO} times its size when unpacked, as no data do")
+    format!("becomes more than {RATIO} times its size when unpacked, which is unusual for real data")
 }
 
 impl<R: Read> Unpacked<R> {
@@ -38,7 +40,7 @@ impl<R: Read> Unpacked<R> {
         Self { decoder: MultiGzDecoder::new(Counted { source: packed, bytes: 0 }), bytes: 0, in_parts: false }
     }
 
-    /// Unpacks a file that is read in parts.
+    /// Creates a reader without a limit, for content that is streamed.
     pub(crate) fn in_parts(packed: R) -> Self {
         Self { in_parts: true, ..Self::new(packed) }
     }
@@ -51,14 +53,14 @@ impl<R: Read> Read for Unpacked<R> {
         })?;
         self.bytes += read as u64;
         if !self.in_parts && is_endless(self.decoder.get_ref().bytes, self.bytes) {
-            let said = format!("{}: unpack it first if it is right so", too_large());
+            let said = format!("{}: if the file is valid, unpack it first", too_large());
             return Err(Error::new(ErrorKind::FileTooLarge, said));
         }
         Ok(read)
     }
 }
 
-/// Counts the bytes that were read.
+/// A reader that counts the bytes read.
 #[derive(Debug)]
 struct Counted<R> {
     source: R,

@@ -1,4 +1,4 @@
-//! Data whose answers nobody knows: rows of a table, images or lines of a text that a trained model is to score.
+//! Reads unlabelled data for inference: table rows, images or lines of text.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,10 +17,10 @@ use super::table::{NewRows, Scored, TableKeys, guard, is_parquet};
 use super::text::Text;
 use super::{DataError, DataInfo, folder, limit};
 
-/// Levels of folders in which Hugging Face keeps Parquet files, as in `default/train`.
+/// Number of subfolder levels searched for Parquet files. Hugging Face uses two, as in `default/train`.
 const PARQUET_DEPTH: usize = 2;
 
-/// Data that a model is to score.
+/// Unlabelled data to run inference on.
 #[derive(Debug)]
 pub enum Unscored {
     /// Rows of a table.
@@ -31,28 +31,30 @@ pub enum Unscored {
     Lines(NewLines),
 }
 
-/// Lines of a text, of each of which the next character is asked for.
+/// Lines of text whose next character is to be predicted.
 #[derive(Debug)]
 pub struct NewLines {
     lines: Vec<String>,
-    /// Place of each line's last character in its window.
+    /// The index of each line's last character within its window.
     ends: Vec<usize>,
     inputs: Dataset,
 }
 
-/// Images of a folder and of those in it, of Parquet files, or one file.
+/// Images to run inference on, from a folder tree, Parquet files or a single file.
 #[derive(Debug)]
 pub struct NewImages {
-    /// Path of each, below the folder that was given; in Parquet with `#` and its row, from 0.
+    /// The path of each image relative to the given folder. An image in a Parquet file is named `FILE#ROW`,
+    /// with a zero-based row.
     names: Vec<String>,
     inputs: Dataset,
 }
 
 impl Unscored {
-    /// Reads what a model of this schema can score; one of text sees `sequence` characters.
+    /// Reads inputs for a model with this schema. `sequence` is the context length of a text model, in
+    /// characters.
     ///
     /// # Errors
-    /// If the data are not of the schema's kind, or cannot be read.
+    /// If the data does not match the schema's kind or cannot be read.
     pub fn read(path: &Path, keys: &TableKeys, schema: &Schema, sequence: usize) -> Result<Self, DataError> {
         match schema.content() {
             Content::Table(_) => NewRows::read(path, keys, schema).map(Box::new).map(Self::Rows),
@@ -61,7 +63,7 @@ impl Unscored {
         }
     }
 
-    /// The data as the model takes them; their labels say nothing.
+    /// Returns the data as model inputs. Their labels are placeholders.
     pub fn inputs(&self) -> &Dataset {
         match self {
             Self::Rows(rows) => rows.inputs(),
@@ -70,8 +72,8 @@ impl Unscored {
         }
     }
 
-    /// A table with more columns: `names`, and `cells` for each row. Texts that a spreadsheet would run as a formula
-    /// stay text.
+    /// Writes the inputs as CSV with extra columns. `names` are their headers, and `cells` returns their
+    /// values for a row. Text that a spreadsheet would run as a formula is escaped.
     pub fn with_columns(&self, names: &[String], cells: &dyn Fn(usize) -> Vec<Scored>) -> Vec<u8> {
         match self {
             Self::Rows(rows) => rows.with_columns(names, cells),
@@ -81,7 +83,7 @@ impl Unscored {
     }
 }
 
-/// Files by their path.
+/// A list of image files.
 struct Files(Vec<PathBuf>);
 
 impl Encoded for Files {
@@ -98,7 +100,7 @@ impl Encoded for Files {
     }
 }
 
-/// Parquet files in a folder, and so many levels below it.
+/// Lists the Parquet files in a folder and up to `depth` levels below it.
 fn parquet_files(folder: &Path, depth: usize) -> Result<Vec<PathBuf>, DataError> {
     let mut files: Vec<PathBuf> =
         folder::entries(folder)?.into_iter().filter(|file| is_parquet(file)).collect();
@@ -120,7 +122,8 @@ impl NewImages {
         let mut passed_over = 0;
         if path.is_dir() {
             let shards = parquet_files(path, PARQUET_DEPTH)?;
-            // A data set's page may show some of its images.
+            // Prefer the Parquet files. Loose images next to them are usually samples for the data set's web
+            // page.
             if files.is_empty() || Parquet::default().has_images(&shards) {
                 passed_over = std::mem::replace(&mut files, shards).len();
             }
@@ -141,7 +144,8 @@ impl NewImages {
         }
     }
 
-    /// Decodes images; `passed_over` others lie beside their Parquet files.
+    /// Decodes the images. `passed_over` is the number of loose images that were ignored in favour of Parquet
+    /// files.
     fn decode(
         images: &impl Encoded,
         schema: &ImageSchema,
@@ -176,7 +180,7 @@ impl NewLines {
     fn read(path: &Path, keys: &TableKeys, schema: &TextSchema, sequence: usize) -> Result<Self, DataError> {
         let text = Text::read_all(path, keys.encoding.as_deref())?;
         let lines: Vec<String> = text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
-        // A window has one character more, which is predicted.
+        // A window includes one extra position for the target character.
         let window = sequence + 1;
         if lines.is_empty() || sequence == 0 || u32::try_from(lines.len().saturating_mul(window)).is_err() {
             let expected = format!("1 to {} of them", u32::MAX as usize / window);
@@ -189,7 +193,7 @@ impl NewLines {
             let skipped = line.chars().count().saturating_sub(sequence);
             tokens.extend(line.chars().skip(skipped).map(|character| numbers.of(character)));
             ends.push(tokens.len() - at * window - 1);
-            // No prediction depends on what follows it.
+            // Padding at the end is harmless, because no prediction depends on later characters.
             tokens.resize((at + 1) * window, 0);
         }
         let starts = (0..lines.len()).map(|at| (at * window) as u32).collect();
@@ -202,20 +206,22 @@ impl NewLines {
             augment: Augment::NONE,
         });
         let inputs = inputs.read_as(format!(
-            "{} lines, of each the last {sequence} characters; {}",
+            "{} lines, using the last {sequence} characters of each; {}",
             lines.len(),
             text.line(schema)
         ));
         Ok(Self { lines, ends, inputs })
     }
 
-    /// Place of each line's last character in its window: the prediction there is the one that is asked for.
+    /// Returns the index of each line's last character within its window. The model's output at that index is
+    /// the prediction.
     pub fn ends(&self) -> &[usize] {
         &self.ends
     }
 }
 
-/// A table with a column called `first` that holds these texts, and then the `names` with their `cells`.
+/// Writes a CSV table whose first column, named `first`, holds `texts`. The columns `names` follow, filled by
+/// `cells`.
 fn table(first: &str, texts: &[String], names: &[String], cells: &dyn Fn(usize) -> Vec<Scored>) -> Vec<u8> {
     let mut writer = csv::Writer::from_writer(Vec::new());
     let mut write = |cells: Vec<String>| {

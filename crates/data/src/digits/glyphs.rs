@@ -1,7 +1,7 @@
-//! How a hand draws each digit: strokes as points that a smooth curve passes through.
+//! The shapes of handwritten digits. Each stroke is a list of points that a smooth curve passes through.
 //!
-//! The origin is the centre, y points down, the glyph is 2 high and about 1.1 wide. A corner is the end
-//! of one stroke and the start of the next; a stroke that ends where it began is a smooth loop.
+//! The origin is the centre and y points down. A glyph is 2 high and about 1.1 wide. At a corner, one stroke
+//! ends and the next starts. A stroke that ends at its starting point is a smooth loop.
 
 /// Points of one stroke.
 pub(super) type Stroke = &'static [(f64, f64)];

@@ -1,9 +1,9 @@
-//! Handwriting without a file: digits drawn by pen strokes under random distortion.
+//! A synthetic data set of handwritten digits, rendered from randomly distorted pen strokes.
 //!
-//! A first run and most tests need data that is always there, that a person can look at and that a
-//! convolution learns while a linear model struggles. Each image follows from (seed, split, index)
-//! alone, so any part can be drawn anywhere, in parallel. Only additions, multiplications, divisions
-//! and square roots are used: IEEE 754 fixes their results, so the bytes are equal on every machine.
+//! The demo and most tests need data that requires no download, can be viewed, and is easier for a CNN than
+//! for a linear model. Each image depends only on (seed, split, index), so images can be generated
+//! independently and in parallel. Rendering uses only addition, multiplication, division and square roots.
+//! IEEE 754 fixes their results, so the bytes are identical on every machine.
 
 mod glyphs;
 mod pen;
@@ -18,13 +18,13 @@ use super::images::{RawImages, Reader};
 use super::random::stream;
 use super::{DataError, Split};
 
-/// Rows and columns.
+/// Image width and height in pixels.
 pub(crate) const SIDE: usize = 28;
 
-/// More images than this are taken for a slip of the pen (784 MB).
+/// Maximum number of images (784 MB). A larger count is assumed to be a typo.
 const MOST: usize = 1_000_000;
 
-/// The procedural data set.
+/// The size and seed of the synthetic data set.
 #[derive(Debug)]
 pub(crate) struct Digits {
     pub(crate) train: usize,
@@ -61,7 +61,8 @@ impl Reader for Digits {
         Ok(RawImages::new(self.shape()?, pixels, labels))
     }
 
-    /// The last digit of the index, so that any run of ten images has every class once.
+    /// Labels each image with the last digit of its index, so that any ten consecutive images cover all
+    /// classes.
     fn labels(&self, split: Split) -> Result<Vec<u32>, DataError> {
         Ok((0..self.count(split)? as u32).map(|index| index % 10).collect())
     }
@@ -74,7 +75,8 @@ impl Reader for Digits {
         Ok(Some(10))
     }
 
-    /// Measured once over 100,000 images; constant, so that workers with other counts and seeds agree.
+    /// Returns constants measured once over 100,000 images, so that workers with different counts and seeds
+    /// agree.
     fn constants(&self, _: Pixels, _: usize) -> Option<Normalisation> {
         Some(Normalisation { mean: vec![0.1059], std: vec![0.2236] })
     }

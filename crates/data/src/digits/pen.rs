@@ -1,4 +1,4 @@
-//! The pen: bends a glyph, inks it anti-aliased, adds the grain of the paper.
+//! Renders a glyph with random distortion, anti-aliasing and background noise.
 
 use rand_chacha::rand_core::Rng as _;
 
@@ -8,7 +8,7 @@ use crate::random::{Rng, below, uniform};
 
 type Point = (f64, f64);
 
-/// Straight pieces that stand for the curve between two points of a stroke.
+/// Number of line segments that approximate the curve between two points of a stroke.
 const PIECES: usize = 6;
 
 /// Pixels from the centre to the top of a glyph of scale 1.
@@ -35,13 +35,13 @@ pub(super) fn draw(digit: usize, rng: &mut Rng, image: &mut [u8]) {
     }
 }
 
-/// How this hand slants, stretches, shifts and trembles.
+/// The random slant, stretch, shift and jitter of one digit.
 struct Hand {
     /// Columns of the affine map from glyph to pixel coordinates.
     x: Point,
     y: Point,
     origin: Point,
-    /// Displacements on a grid over the glyph, interpolated between.
+    /// Displacements at the points of a grid over the glyph. Other points are interpolated.
     tremble: [[Point; GRID]; GRID],
 }
 
@@ -76,7 +76,7 @@ impl Hand {
         (self.origin.0 + self.x.0 * x + self.y.0 * y, self.origin.1 + self.x.1 * x + self.y.1 * y)
     }
 
-    /// The displacement at a point, smooth in it, so that strokes that meet still meet.
+    /// Returns the displacement at a point. It varies smoothly, so strokes that touch stay connected.
     fn bend(&self, point: Point) -> Point {
         let last = (GRID - 1) as f64;
         let locate = |c: f64| {
@@ -93,7 +93,8 @@ impl Hand {
     }
 }
 
-/// The Catmull–Rom curve through the points, as straight pieces; closed if it ends where it began.
+/// Approximates the Catmull–Rom curve through the points by line segments. The curve is closed if the first
+/// and last points are equal.
 fn smooth(points: &[Point]) -> Vec<Point> {
     let n = points.len();
     if n == 2 {
@@ -137,7 +138,7 @@ fn catmull_rom([a, b, c, d]: [f64; 4], t: f64) -> f64 {
     0.5 * (2.0 * b + t * (c - a + t * (quadratic + t * cubic)))
 }
 
-/// Lowers the squared distance to ink of the pixels near one straight piece.
+/// Updates each nearby pixel's squared distance to the nearest stroke with the segment from `a` to `b`.
 fn ink(distance: &mut [f64], a: Point, b: Point, radius: f64) {
     let reach = radius + 1.0;
     let span = |p: f64, q: f64| {
@@ -163,8 +164,8 @@ fn between(rng: &mut Rng, low: f64, high: f64) -> f64 {
     low + (high - low) * uniform(rng)
 }
 
-/// Nearly normal with mean 0 and variance 1: four uniform 16-bit numbers, since a true normal needs
-/// functions whose last bit differs between platforms.
+/// Samples an approximately standard normal value by summing four uniform 16-bit numbers. An exact sampler
+/// would need functions whose last bit differs between platforms.
 fn noise(rng: &mut Rng) -> f64 {
     let word = rng.next_u64();
     let sum: u64 = (0..4).map(|i| word >> (16 * i) & 0xffff).sum();

@@ -1,4 +1,5 @@
-//! Repeats an earlier description until the data have changed enough to hide single records in the difference.
+//! Prevents differencing attacks on data descriptions. An earlier description is repeated until the data has
+//! changed enough that the difference cannot reveal a single record.
 
 use super::{Disclosure, Histogram, disclose};
 use crate::{DataError, Source};
@@ -9,10 +10,11 @@ use spec::{
 };
 use std::collections::BTreeMap;
 
-/// Descriptions that are remembered of each column, and of each image size.
+/// Number of past descriptions kept for each column and for each image size.
 const REMEMBERED: usize = 16;
 
-/// What a site has reported about one data set. It is derived from the records, so it must stay at the site.
+/// The descriptions that a site has sent for one data set. The history is derived from the records, so it
+/// must stay at the site.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct DescriptionHistory {
     columns: BTreeMap<String, Versions<ColumnFacts>>,
@@ -98,7 +100,7 @@ impl DescriptionHistory {
 
 type Distance = fn(&Histogram, &Histogram) -> u64;
 
-/// The latest report whose values are too close to the current ones.
+/// Finds the latest report whose values differ too little from the current ones to allow a new report.
 fn find_close<'a, T>(versions: &'a Versions<T>, current: &Histogram, distance: Distance) -> Option<&'a T> {
     versions.iter().rfind(|(earlier, _)| distance(current, earlier) < LEAST).map(|(_, report)| report)
 }

@@ -1,8 +1,8 @@
 //! Statistical disclosure control for the descriptions that a site sends when a schema is negotiated.
 //!
-//! `rules` decides which sums may leave the site, and `history` keeps the difference between two descriptions from
-//! revealing what neither does. These are thresholds against reading off a cell, not differential privacy. A schema that
-//! a simulation derives for its own use is not filtered.
+//! `rules` decides which sums may leave the site. `history` prevents the difference between two descriptions
+//! from revealing a record. These thresholds stop a single cell from being read off, but they are not
+//! differential privacy. A schema that a simulation derives for its own use is not filtered.
 
 mod history;
 mod rules;
@@ -24,23 +24,25 @@ use spec::{
     schema::{ImageSite, LEAST, Site},
 };
 
-/// A description that may leave the site, with what stays there.
+/// A description that may leave the site, together with related data that must stay local.
 #[derive(Debug)]
 pub(crate) struct Disclosure {
     pub(crate) site: Site,
-    /// For a table, one for each input column and then one for the label. For images, one. For text, none.
+    /// Value histograms. A table has one per input column and a last one for the label. Images have one, and
+    /// text has none.
     pub(crate) histograms: Vec<Histogram>,
-    /// What was withheld, for the owner.
+    /// Notes that tell the data owner what was withheld.
     pub(crate) notes: Vec<String>,
 }
 
 impl Disclosure {
-    /// A description that has no sums, or that does not leave the site.
+    /// Wraps a description that needs no filtering, because it has no sums or does not leave the site.
     pub(crate) fn unfiltered(site: Site) -> Self {
         Self { site, histograms: Vec::new(), notes: Vec::new() }
     }
 
-    /// The description of these images, unless its sums would be those of a few images.
+    /// Wraps the description of an image set. Fails if there are so few distinct images that the sums could
+    /// reveal them.
     pub(crate) fn from_images(site: ImageSite, pixels: &[u8]) -> Result<Self, DataError> {
         let length = site.images.channels * site.images.height * site.images.width;
         let hashes: Vec<u64> = pixels.par_chunks(length.max(1)).map(rules::hash).collect();
@@ -117,7 +119,7 @@ pub(crate) fn disclose_images(
     Ok(Some(Disclosure { notes, ..Disclosure::from_images(site, bytes)? }))
 }
 
-/// Tells the owner which classes were withheld, if any.
+/// Returns a warning for the data owner that lists the withheld classes, if there are any.
 pub(crate) fn rare_classes_note<'a>(classes: impl Iterator<Item = &'a String>) -> Option<String> {
     let classes: Vec<String> = classes.map(|class| class.escape_debug().to_string()).collect();
     (!classes.is_empty()).then(|| {

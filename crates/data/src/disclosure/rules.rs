@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 /// Sums are withheld if all values but one account for less than this share of the variance.
 const MIN_RESIDUAL_VARIANCE: f64 = 0.01;
 
-/// The sums of a column's numbers, or empty sums if they could reveal one of them. NaN is a missing value.
+/// Returns the sums of a column's values, or empty sums if they could reveal a single value. NaN is a missing
+/// value.
 pub(crate) fn disclosable_moments<I: Iterator<Item = f64>>(column: impl Fn() -> I) -> Moments {
     // Adding zero makes −0 and 0 the same value.
     let values = || column().filter(|x| Moments::accepts(*x)).map(|x| x + 0.0);
@@ -26,7 +27,7 @@ pub(super) fn is_varied(values: impl Iterator<Item = u64>) -> bool {
         *count += 1;
         total += 1;
         most = most.max(*count);
-        // The difference never shrinks.
+        // `total - most` never decreases, so it is safe to stop early.
         if total - most >= LEAST {
             return true;
         }
@@ -44,7 +45,7 @@ fn is_dominated<I: Iterator<Item = f64>>(moments: &Moments, values: impl Fn() ->
     removed > (1.0 - MIN_RESIDUAL_VARIANCE) * deviation * deviation * count
 }
 
-/// A hash that is the same in every release, because histograms are stored.
+/// Hashes bytes. The result must be the same in every release, because histograms are stored.
 pub(super) fn hash(bytes: &[u8]) -> u64 {
     blake3::hash(bytes).as_bytes()[..8].iter().fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }
@@ -62,12 +63,12 @@ impl Histogram {
         Self((0..=u8::MAX).zip(counts).filter(|(_, count)| *count > 0).collect())
     }
 
-    /// Counts numbers, without the missing ones.
+    /// Builds the histogram of a numeric column, ignoring missing values.
     pub(crate) fn from_numbers(values: impl Iterator<Item = f64>) -> Self {
         Self::new(values.filter(|x| Moments::accepts(*x)).map(|x| (x + 0.0).to_bits()))
     }
 
-    /// Counts the values of a category, given with their numbers of rows.
+    /// Builds the histogram of a categorical column from its values and their row counts.
     pub(crate) fn from_words<'a>(words: impl Iterator<Item = (&'a String, u64)>) -> Self {
         let mut counts = BTreeMap::new();
         for (word, count) in words {

@@ -1,5 +1,7 @@
-//! The class of each image in a folder: the folder that it lies in, however deep, as torchvision has it; or its row of
-//! `metadata.csv` or `metadata.jsonl`, as Hugging Face has it.
+//! Finds the class of each image in a folder.
+//!
+//! The class is either the top-level subfolder that contains the image, as in torchvision, or comes from
+//! `metadata.csv` or `metadata.jsonl`, as in Hugging Face data sets.
 
 use super::listing::{Unread, folders, images};
 use crate::{DataError, blank::BLANK, limit, table::file_labels};
@@ -8,15 +10,16 @@ use spec::schema::fold;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Column with the path of an image, from the table's folder.
+/// The metadata column that holds an image's path, relative to the metadata file.
 const FILE: &str = "file_name";
-/// Names of the column with its class. A table without one, of captions for instance, labels nothing.
+/// Accepted names of the class column. A metadata file without such a column, for example one of captions, is
+/// ignored.
 const LABELS: [&str; 4] = ["label", "labels", "class", "target"];
 
 /// Sorted images of each class.
 type ByClass = BTreeMap<String, Vec<PathBuf>>;
 
-/// Tells whether a table in a folder names the classes of its images.
+/// Returns whether the folder has a metadata file that labels its images.
 pub(super) fn has_table(folder: &Path) -> Result<bool, DataError> {
     Ok(by_table(folder)?.is_some())
 }
@@ -26,36 +29,36 @@ pub(super) fn classes(folder: &Path) -> Result<Vec<String>, DataError> {
     by_table(folder)?.map_or_else(|| folders(folder), |found| Ok(found.into_keys().collect()))
 }
 
-/// Images that are not where a class's usually are.
+/// Counts of images that were skipped or found in unusual places.
 #[derive(Debug, Default)]
 pub(super) struct Strays {
     unread: Unread,
-    /// Number of those that a table does not label.
+    /// Number of images that the metadata file does not label.
     unlabelled: usize,
-    /// Number of those in a folder within their class's, and one such folder.
+    /// Number of images in subfolders of a class folder. `deep_folder` is one example.
     deeper: usize,
     deep_folder: Option<PathBuf>,
 }
 
 impl Strays {
-    /// Remarks for the line on what was read.
+    /// Returns notes to append to the data set's summary.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         if let Some(folder) = &self.deep_folder {
-            notes.push(format!("{} lie in further folders, such as {}", self.deeper, folder.display()));
+            notes.push(format!("{} in nested folders, such as {}", self.deeper, folder.display()));
         }
         if self.unlabelled > 0 {
-            notes.push(format!("warning: left out are {} without a label in `metadata`", self.unlabelled));
+            notes.push(format!("warning: skipped {} without a label in `metadata`", self.unlabelled));
         }
         if !self.unread.is_empty() {
             let each: Vec<String> = self.unread.iter().map(|(ending, n)| format!("{n} .{ending}")).collect();
-            notes.push(format!("warning: left out are {}: save them as PNG or JPEG", each.join(", ")));
+            notes.push(format!("warning: skipped {}: save them as PNG or JPEG", each.join(", ")));
         }
         notes
     }
 }
 
-/// Images in a folder.
+/// Lists the images in a folder, grouped by class.
 pub(super) fn images_by_class(folder: &Path, strays: &mut Strays) -> Result<ByClass, DataError> {
     if let Some(found) = by_table(folder)? {
         let labelled = found.values().map(Vec::len).sum();
@@ -75,8 +78,10 @@ pub(super) fn images_by_class(folder: &Path, strays: &mut Strays) -> Result<ByCl
     Ok(found)
 }
 
-/// The images of a folder with their class numbers, [`BLANK`] for an unknown class. They are sorted by file name, so that
-/// changing the class of an image does not move another one. `numbers` has the classes by their folded names.
+/// Lists the images of a folder with their class indices, using [`BLANK`] for an unknown class. `numbers`
+/// maps normalised class names to indices.
+///
+/// The list is sorted by file name, so that changing the class of one image does not move another.
 pub(super) fn images_by_name(
     folder: &Path,
     numbers: &BTreeMap<String, u32>,
@@ -122,7 +127,8 @@ fn by_table(folder: &Path) -> Result<Option<ByClass>, DataError> {
     Ok((has_files && !repeats_folders(folder, &found)).then_some(found))
 }
 
-/// Tells whether a table says no more than folders do, whose names are the better ones: each class has one of its own.
+/// Returns whether the metadata only repeats the folder structure, with one folder per class. The folder
+/// names are then preferred as class names.
 fn repeats_folders(root: &Path, table: &ByClass) -> bool {
     let own = |files: &Vec<PathBuf>| {
         let folder = files.first()?.parent().filter(|folder| folder.parent() == Some(root))?;
@@ -132,10 +138,10 @@ fn repeats_folders(root: &Path, table: &ByClass) -> bool {
     folders.is_some_and(|folders| folders.len() == table.len() && folders.len() > 1)
 }
 
-/// File and class of each row that has both.
+/// Reads the file name and class from each CSV row that has both.
 fn rows_of_table(path: &Path) -> Result<Vec<(String, String)>, DataError> {
     let start = limit::read_whole(path, limit::IMAGE)?;
-    // Other tables of this name are not read, so they need not be sound.
+    // An unrelated file with this name is not parsed, so it need not be valid.
     let letters: Vec<u8> = start.iter().take(4_096).copied().filter(|byte| *byte != 0).collect();
     if memchr::memmem::find(&letters, FILE.as_bytes()).is_none() {
         return Ok(Vec::new());
@@ -143,7 +149,7 @@ fn rows_of_table(path: &Path) -> Result<Vec<(String, String)>, DataError> {
     file_labels(start, FILE, &LABELS).map_err(DataError::table(path))
 }
 
-/// File and class of each line that has both.
+/// Reads the file name and class from each JSON line that has both.
 fn rows_of_lines(path: &Path) -> Result<Vec<(String, String)>, DataError> {
     let bytes = limit::read_whole(path, limit::IMAGE)?;
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes);

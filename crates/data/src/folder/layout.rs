@@ -1,4 +1,4 @@
-//! Folders of a split, as people and their tools lay them out.
+//! Finds the folders that hold a split, in the common layouts of image data sets.
 //!
 //! ```text
 //! CLASS/*                                      every tenth file is held out
@@ -6,7 +6,7 @@
 //! CLIENT/CLASS/*, train/CLIENT/CLASS/*, CLIENT/train/CLASS/*
 //! ```
 //!
-//! In the place of `CLASS/*` a table may name the class of each file: see `labels`.
+//! Instead of `CLASS/*` folders, a metadata file may give the class of each image. See `labels`.
 
 use super::{
     NAMED, labels,
@@ -22,29 +22,29 @@ use std::path::{Path, PathBuf};
 
 /// Names for the folder of training images.
 const TRAIN: [&str; 2] = ["train", "training"];
-/// Names for the folder of held-out images; of several the first is taken.
+/// Accepted names of the folder of held-out images, in order of preference.
 pub(crate) const HELD_OUT: [&str; 5] = ["test", "testing", "val", "valid", "validation"];
-/// Folder in which Hugging Face keeps both.
+/// The folder in which Hugging Face data sets keep both splits.
 const BOTH: &str = "data";
 
 /// Folders that hold the images of a split.
 pub(super) struct Layout {
-    /// Folder in which they were looked for, for messages.
+    /// The folder that was searched, for messages.
     pub(super) root: PathBuf,
     pub(super) folders: Vec<ClientFolder>,
-    /// Marks folders that hold no image of the other split.
+    /// Whether the folders contain only this split. If not, every tenth image is held out.
     pub(super) is_divided: bool,
-    /// Remarks for their owner.
+    /// Notes for the data owner.
     pub(super) notes: Vec<String>,
 }
 
-/// A folder of classes, and the client that it belongs to, if there are several.
+/// A folder of classes and, if there are several clients, the client that it belongs to.
 pub(super) struct ClientFolder {
     pub(super) client: Option<String>,
     pub(super) folder: PathBuf,
 }
 
-/// The folders in a folder that are called like splits.
+/// The subfolders whose names identify them as splits.
 struct Splits {
     train: Option<PathBuf>,
     held_out: Option<PathBuf>,
@@ -56,7 +56,7 @@ impl Splits {
     fn of(root: &Path) -> Result<Self, DataError> {
         let all = folders(root)?;
         let held_out = choose(root, &held_out_names(&all))?;
-        // Alone, `training_hospital` is a client.
+        // Without a held-out folder next to it, a name like `training_hospital` is a client and not a split.
         let train = choose(root, &called(&all, &TRAIN))?
             .filter(|name| held_out.is_some() || TRAIN.contains(&name.to_lowercase().as_str()));
         let others = all.iter().filter(|name| ![train, held_out].contains(&Some(name))).cloned().collect();
@@ -65,13 +65,15 @@ impl Splits {
     }
 }
 
-/// Names of folders of held-out images, which `train_val` is not.
+/// Returns the names that denote held-out folders. A name that also denotes training, such as `train_val`, is
+/// excluded.
 fn held_out_names(all: &[String]) -> Vec<&String> {
     let train = called(all, &TRAIN);
     called(all, &HELD_OUT).into_iter().filter(|name| !train.contains(name)).collect()
 }
 
-/// Names that are one of these words, and then those that have one among their words (`seg_train`, `Test Set`).
+/// Returns the names that match one of `words`. Exact matches come first, then names that contain the word
+/// (`seg_train`, `Test Set`).
 fn called<'a>(all: &'a [String], words: &[&str]) -> Vec<&'a String> {
     let rank = |name: &String| {
         let name = name.to_lowercase();
@@ -83,7 +85,8 @@ fn called<'a>(all: &'a [String], words: &[&str]) -> Vec<&'a String> {
     ranked.into_values().collect()
 }
 
-/// The first of some folders, unless it has images and nothing that labels them: a train is a class, too.
+/// Returns the first of `names` that can be a split folder. A folder of unlabelled images is skipped, because
+/// "train" can also be a class.
 fn choose<'a>(root: &Path, names: &[&'a String]) -> Result<Option<&'a String>, DataError> {
     for &name in names {
         let folder = root.join(name);
@@ -110,7 +113,7 @@ impl Layout {
                 return Err(DataError::missing(path, wanted));
             }
             (Some(train), ..) => Self::within(train, is_divided, key)?,
-            // A coordinator may hold the test images alone.
+            // A coordinator may have only the test images.
             (None, Some(held_out), Split::Test)
                 if form.schema.is_some() && held_out_names(&others).len() == others.len() =>
             {
@@ -127,7 +130,7 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Finds the folders of a split where the root has no folders of splits; those of its clients may.
+    /// Finds a split's folders when the root has no split folders. Each client's folder may still have them.
     fn undivided(root: &Path, split: Split, key: FolderKey, reading: Reading) -> Result<Self, DataError> {
         let names = folders(root)?;
         if let ([train], [held_out, ..], ..=3) =
@@ -163,7 +166,7 @@ impl Layout {
         })
     }
 
-    /// Takes the folder itself, if it has one for each class; else its folders, one for each client.
+    /// Uses `root` itself if its subfolders are classes. Otherwise treats each subfolder as a client.
     fn within(root: PathBuf, is_divided: bool, key: FolderKey) -> Result<Self, DataError> {
         let is_one = key == FolderKey::None || labels::has_table(&root)?;
         let mut folders = if is_one { Vec::new() } else { clients(&root, key)? };
@@ -180,7 +183,7 @@ impl Layout {
     }
 }
 
-/// The key that makes classes of the outer folders.
+/// The setting that makes the top-level folders classes, for messages.
 const NO_CLIENTS: &str = "`key = \"none\"`";
 
 fn listed(clients: &[ClientFolder]) -> String {
@@ -188,11 +191,11 @@ fn listed(clients: &[ClientFolder]) -> String {
     names.join(", ") + if clients.len() > NAMED { ", …" } else { "" }
 }
 
-/// Folders of clients; none if the root holds classes.
+/// Returns the client folders, or an empty list if the subfolders of `root` are classes.
 fn clients(root: &Path, key: FolderKey) -> Result<Vec<ClientFolder>, DataError> {
     let mut found = Vec::new();
     let mut classes = BTreeMap::new();
-    // Folders with images of their own, as classes have them.
+    // Folders that directly contain images, as class folders do.
     let mut direct = Vec::new();
     for name in folders(root)? {
         let folder = root.join(&name);
@@ -211,7 +214,7 @@ fn clients(root: &Path, key: FolderKey) -> Result<Vec<ClientFolder>, DataError> 
             return Ok(Vec::new());
         }
         let problem =
-            format!("{stray} holds images of its own, and {} folders of the same names", listed(&found));
+            format!("{stray} contains images directly, but {} contain class folders", listed(&found));
         return Err(DataError::malformed(root, problem, format!("CLIENT/CLASS/* alone, or {NO_CLIENTS}")));
     }
     let is_split = |name: &String| TRAIN.iter().chain(&HELD_OUT).any(|split| split == name);
@@ -219,7 +222,8 @@ fn clients(root: &Path, key: FolderKey) -> Result<Vec<ClientFolder>, DataError> 
         && classes.keys().all(is_split)
     {
         let splits: Vec<&str> = classes.keys().map(String::as_str).collect();
-        let problem = format!("{name} holds images in {}, which are no classes", splits.join(", "));
+        let problem =
+            format!("{name} holds images in {}, which are splits and not classes", splits.join(", "));
         let expected = format!("train/{name}/* and test/{name}/* if {name} is a class");
         return Err(DataError::malformed(root, problem, expected));
     }
@@ -232,7 +236,7 @@ fn clients(root: &Path, key: FolderKey) -> Result<Vec<ClientFolder>, DataError> 
     Ok(found)
 }
 
-/// Tells whether a folder holds images with their classes.
+/// Returns whether a folder holds labelled images.
 fn has_classes(root: &Path) -> Result<bool, DataError> {
     for name in folders(root)? {
         if has_image(&root.join(name))? {
@@ -242,7 +246,7 @@ fn has_classes(root: &Path) -> Result<bool, DataError> {
     labels::has_table(root)
 }
 
-/// Tells whether a folder has one of the layouts.
+/// Returns whether a folder has one of the supported layouts.
 pub(crate) fn is_set(root: &Path) -> Result<bool, DataError> {
     let names = folders(root)?;
     for name in &names {
@@ -250,7 +254,7 @@ pub(crate) fn is_set(root: &Path) -> Result<bool, DataError> {
         if has_image(&folder)? || has_classes(&folder)? {
             return Ok(true);
         }
-        // A level more is one of clients or of splits, and nothing else is looked into.
+        // Search one level deeper only for clients inside `train`, or `train` inside a client.
         let inner = folders(&folder)?;
         let is_train = !called(std::slice::from_ref(name), &TRAIN).is_empty();
         for name in if is_train { inner.iter().collect() } else { called(&inner, &TRAIN) } {

@@ -1,24 +1,24 @@
-//! Files and folders that count, without what programs leave behind, in an order that no file system changes.
+//! Lists image files and folders in a deterministic order, skipping hidden and system entries.
 
 use crate::DataError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirEntry, FileType};
 use std::path::{Path, PathBuf};
 
-/// File-name endings that count as images; what they are is read from their content.
+/// Extensions of supported image files. The actual format is detected from the content.
 pub(crate) const ENDINGS: [&str; 9] = ["png", "jpg", "jpeg", "jfif", "tif", "tiff", "bmp", "gif", "webp"];
-/// File-name endings of images that are not read, and named for that.
+/// Extensions of unsupported image formats. Such files are skipped with a warning.
 const UNREAD: [&str; 16] = [
     "heic", "heif", "avif", "jp2", "jxl", "dcm", "dng", "cr2", "cr3", "nef", "arw", "psd", "svg", "ppm",
     "pgm", "tga",
 ];
-/// Folders that programs leave behind.
+/// Folders created by operating systems and archivers, which are ignored.
 const LITTER: [&str; 3] = ["__MACOSX", "lost+found", "@eaDir"];
 
-/// Number of images that are not read, by ending.
+/// Number of unsupported image files, by extension.
 pub(crate) type Unread = BTreeMap<&'static str, usize>;
 
-/// Names of the sub-folders, sorted; hidden ones and those that programs leave behind do not count.
+/// Returns the sorted names of the subfolders, without hidden and system folders.
 pub(crate) fn folders(root: &Path) -> Result<Vec<String>, DataError> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(root).map_err(DataError::read(root))? {
@@ -35,7 +35,8 @@ pub(crate) fn folders(root: &Path) -> Result<Vec<String>, DataError> {
     Ok(names)
 }
 
-/// Tells whether an entry is of a kind. The listing says it of most, and of links the file behind them.
+/// Tests an entry's file type. Uses the type from the directory listing if possible, and follows symbolic
+/// links.
 fn is_kind(entry: &DirEntry, of_path: fn(&Path) -> bool, of_type: fn(&FileType) -> bool) -> bool {
     match entry.file_type() {
         Ok(kind) if !kind.is_symlink() => of_type(&kind),
@@ -43,7 +44,7 @@ fn is_kind(entry: &DirEntry, of_path: fn(&Path) -> bool, of_type: fn(&FileType) 
     }
 }
 
-/// The ending of a file, if it is one of these.
+/// Returns the file's extension if it is listed in `of`.
 fn ending(entry: &DirEntry, of: &[&'static str]) -> Option<&'static str> {
     let name = entry.file_name().to_string_lossy().to_lowercase();
     let (_, ending) = name.rsplit_once('.').filter(|_| !name.starts_with('.'))?;
@@ -55,19 +56,19 @@ fn is_image(entry: &DirEntry) -> bool {
     ending(entry, &ENDINGS).is_some()
 }
 
-/// Tells whether there is an image in a folder itself.
+/// Returns whether a folder directly contains an image.
 pub(super) fn has_image(folder: &Path) -> Result<bool, DataError> {
     let mut listing = std::fs::read_dir(folder).map_err(DataError::read(folder))?;
     Ok(listing.any(|entry| entry.is_ok_and(|entry| is_image(&entry))))
 }
 
-/// Image files of a folder and of the folders in it, sorted; counts those that are not read.
+/// Lists the image files under a folder recursively, sorted by path. Counts unsupported images in `unread`.
 pub(crate) fn images(folder: &Path, unread: &mut Unread) -> Result<Vec<PathBuf>, DataError> {
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
     let mut left = vec![folder.to_owned()];
     while let Some(folder) = left.pop() {
-        // Links may lead in a circle.
+        // Symbolic links may form a cycle.
         if !seen.insert(folder.canonicalize().map_err(DataError::read(&folder))?) {
             continue;
         }

@@ -1,7 +1,7 @@
-//! Image folders: the name of the folder is the class.
+//! Reads image data sets that have one folder per class.
 //!
-//! `layout` finds the folders of a split and their clients, `labels` the images of each class in one of them, and the
-//! reader here gives all images one form.
+//! `layout` finds the folders of each split and client, and `labels` finds the class of each image. This
+//! module decodes the images and converts them to a common shape.
 
 mod labels;
 mod layout;
@@ -27,10 +27,10 @@ use layout::{ClientFolder, Layout};
 pub(crate) use layout::{HELD_OUT, is_set};
 pub(crate) use listing::{ENDINGS, entries, folders, images};
 
-/// Damaged files that are named.
+/// Maximum number of files or folders named in one message.
 const NAMED: usize = 3;
 
-/// A folder and the form that a run gives its images.
+/// A reader for an image folder, with the run's requirements for the images.
 #[derive(Debug)]
 pub(crate) struct Folder<'a> {
     path: &'a Path,
@@ -42,9 +42,9 @@ pub(crate) struct Folder<'a> {
 /// Files of a split.
 struct Files {
     all: Vec<Image>,
-    /// Natural clients, if there is a folder for each; else the classes are such.
+    /// Names of the client folders. If it is empty, each class serves as a natural client.
     clients: Vec<String>,
-    /// Remarks on what is left out.
+    /// Notes on skipped files.
     notes: Vec<String>,
 }
 
@@ -80,7 +80,7 @@ impl<'a> Folder<'a> {
         Layout::of(self.path, split, self.key, &self.form)
     }
 
-    /// Files of a split with their class.
+    /// Lists the files of a split with their classes.
     fn files(&self, split: Split, classes: &[String]) -> Result<Files, DataError> {
         let Layout { root, folders, is_divided, mut notes } = self.layout(split)?;
         let is_whole = is_divided || self.form.reading == Reading::Untrained;
@@ -121,15 +121,15 @@ impl<'a> Folder<'a> {
             ));
         }
         if self.form.tolerance == Tolerance::Strict {
-            // Sorted by class, whatever the order of the folders' names.
+            // Sort by class index, which may differ from the order of the folder names.
             all.sort_by_key(|image| image.class);
         }
         notes.extend(strays.notes());
         Ok(Files { all, clients, notes })
     }
 
-    /// Decodes the images of a split. Those for training decide the common form, and are mostly alike: then each file is
-    /// read once.
+    /// Decodes the images of a split. The training images determine the common shape. If they all have the
+    /// same shape, as is usual, each file is read only once.
     fn decode(&self, files: &Files, split: Split) -> Result<(Frame, Decoded), DataError> {
         if split == Split::Train && self.form.schema.is_none() && self.frame.get().is_none() {
             let alike = picture::decode_alike(files, self.form.size, self.form.fit)?;
@@ -172,7 +172,7 @@ impl NamedImages for Folder<'_> {
         } else {
             let classes = self.classes()?;
             let files = match self.files(Split::Train, &classes) {
-                // A coordinator may hold the test images alone.
+                // A coordinator may have only the test images.
                 Err(DataError::Missing { .. }) => self.files(Split::Test, &classes),
                 files => files,
             }?;
@@ -205,7 +205,7 @@ impl Reader for Folder<'_> {
             let _ = write!(line, "; warning: {} cannot be read ({}{more})", damaged.len(), names.join(", "));
         }
         if several > 0 {
-            let _ = write!(line, "; several pictures in one file: {several} (the first is read)");
+            let _ = write!(line, "; files with several images: {several} (the first is read)");
         }
         let present: BTreeSet<u32> = labels.iter().copied().collect();
         let absent = classes.iter().zip(0..).filter(|(_, class)| !present.contains(class));

@@ -1,4 +1,5 @@
-//! CIFAR's binary version: rows of label bytes and three 32×32 planes, no header.
+//! Reads the binary version of CIFAR. Each row has its label bytes and three 32×32 planes, and there is no
+//! header.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,7 @@ use crate::{DataError, Source, Split, limit};
 
 const SHAPE: Pixels = Pixels { channels: 3, height: 32, width: 32 };
 
-/// The registry's row.
+/// This format's entry in `FORMATS`.
 pub(crate) const FORMAT: Format =
     Format { files: "data_batch_1.bin (CIFAR-10), train.bin (CIFAR-100)", detect };
 
@@ -19,15 +20,17 @@ pub(crate) const FORMAT: Format =
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CifarBinary {
-    /// The folder.
+    /// The folder that contains the `.bin` files.
     pub path: PathBuf,
-    /// 10 or 100; default: whichever files are there.
+    /// Number of classes, 10 or 100. Default: detected from the file names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub classes: Option<usize>,
-    /// Normalisation, three numbers; default: FL-Simulator's.
+    /// Mean of each of the three colour channels, for normalisation. Default: the published CIFAR values used
+    /// by FL-Simulator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mean: Option<Vec<f32>>,
-    /// Normalisation, three numbers; default: FL-Simulator's.
+    /// Standard deviation of each of the three colour channels, for normalisation. Default: the published
+    /// CIFAR values used by FL-Simulator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub std: Option<Vec<f32>>,
 }
@@ -78,7 +81,7 @@ impl Reader for CifarBinary {
         Ok(raw.summed_up())
     }
 
-    /// Fixed by the format; that the file is there is still checked.
+    /// Returns the format's fixed shape, after checking that the training files exist.
     fn shape(&self) -> Result<Pixels, DataError> {
         self.files(Split::Train).map(|_| SHAPE)
     }
@@ -96,7 +99,7 @@ impl Reader for CifarBinary {
     }
 }
 
-/// Appends the rows of one file; CIFAR-100 rows open with a coarse label, which is passed over.
+/// Appends the rows of one file. A CIFAR-100 row starts with a coarse label, which is skipped.
 fn parse(bytes: &[u8], classes: usize, path: &Path, raw: &mut RawImages) -> Result<(), DataError> {
     let label_at = usize::from(classes == 100);
     let row = label_at + 1 + SHAPE.len();

@@ -1,7 +1,7 @@
-//! IDX files: MNIST, Fashion-MNIST, EMNIST and their like, plain or gzipped.
+//! Reads IDX files, plain or gzipped, as used by MNIST, Fashion-MNIST and EMNIST.
 //!
-//! A header declares sizes; nothing is allocated from them. The payload is read as far as it goes and
-//! then compared with the declaration.
+//! The sizes in the header are never used to allocate memory. The payload is read first and then compared
+//! with the declared size.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,28 +17,31 @@ use crate::images::{Detected, Format, Overrides, RawImages, Reader, first_existi
 use crate::unpack::Unpacked;
 use crate::{DataError, Source, Split, folder, limit};
 
-/// The registry's row.
+/// This format's entry in `FORMATS`.
 pub(crate) const FORMAT: Format = Format { files: "train-images-idx3-ubyte[.gz] (MNIST)", detect };
 
-/// A folder with `{train,t10k}-{images-idx3,labels-idx1}-ubyte`, each plain or `.gz` (MNIST), or with a
-/// name in front of them and `test` (EMNIST).
+/// A folder of IDX files, each plain or `.gz`. MNIST names them
+/// `{train,t10k}-{images-idx3,labels-idx1}-ubyte`. EMNIST adds a prefix and uses `test` instead of `t10k`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Idx {
-    /// The folder; where it holds several sets, the file of training images of one.
+    /// The folder that contains the files. If it holds several data sets, give the training image file of the
+    /// one to use.
     pub path: PathBuf,
-    /// Number of labels; default: the largest training label plus one.
+    /// Number of classes. Default: the largest training label plus one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub classes: Option<usize>,
-    /// Normalisation; default: MNIST's 0.1307.
+    /// Pixel mean for normalisation, as a list of one number. Default: 0.1307, the value for MNIST.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mean: Option<Vec<f32>>,
-    /// Normalisation; default: MNIST's 0.3081.
+    /// Pixel standard deviation for normalisation, as a list of one number. Default: 0.3081, the value for
+    /// MNIST.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub std: Option<Vec<f32>>,
 }
 
-/// Recognises `MNIST/raw` and `EMNIST/raw`, too: torchvision leaves them below the folder that it is given.
+/// Detects IDX files, including those in the `MNIST/raw` and `EMNIST/raw` subfolders that torchvision
+/// creates.
 fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
     let has_set = |path: &Path| !sets(path, &["train"]).is_empty();
     let named = |path: &Path, otherwise: String| {
@@ -55,7 +58,8 @@ fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
     Some(named(&below, folder_name(below.parent()?).to_lowercase()))
 }
 
-/// Beginnings of the names of files with images of these splits, such as `emnist-digits-`: of a file, or in a folder.
+/// Returns the prefixes, such as `emnist-digits-`, of the image files for these splits. `path` is a file or a
+/// folder.
 fn sets(path: &Path, splits: &[&str]) -> BTreeSet<String> {
     let files =
         if path.is_file() { vec![path.to_owned()] } else { folder::entries(path).unwrap_or_default() };
@@ -67,7 +71,7 @@ fn sets(path: &Path, splits: &[&str]) -> BTreeSet<String> {
 }
 
 impl Idx {
-    /// Beginning of the names of its files.
+    /// Returns the prefix of this data set's file names.
     fn set(&self) -> Result<String, DataError> {
         let mut sets = sets(&self.path, &["train", "t10k", "test"]);
         if sets.len() < 2 || sets.contains("") {
@@ -124,7 +128,8 @@ impl Reader for Idx {
         shape_of(&path, &header(&mut open(&path)?, &path, 3)?)
     }
 
-    /// MNIST's constants: the usual choice for its relatives too, and the same on every worker.
+    /// Returns MNIST's constants. They are commonly used for related data sets too, and are the same on every
+    /// worker.
     fn constants(&self, _: Pixels, _: usize) -> Option<Normalisation> {
         Some(Normalisation { mean: vec![0.1307], std: vec![0.3081] })
     }
@@ -138,7 +143,7 @@ impl Reader for Idx {
     }
 }
 
-/// Endings of the names under which distributors ship the same file.
+/// Returns the file name suffixes that different distributions use for the same file.
 fn endings(splits: &[&str], what: &str, rank: u8) -> Vec<String> {
     let forms =
         splits.iter().flat_map(|split| ["-", "."].map(|mark| format!("{split}-{what}{mark}idx{rank}-ubyte")));
@@ -181,7 +186,9 @@ fn parse(reader: &mut dyn Read, path: &Path, rank: u8) -> Result<Array, DataErro
         Ok(_) if found < declared => {
             Err(DataError::malformed(path, format!("ends after {found}"), expected()))
         }
-        Ok(_) if found > declared => Err(DataError::malformed(path, "more follows", expected())),
+        Ok(_) if found > declared => {
+            Err(DataError::malformed(path, "has extra bytes at the end", expected()))
+        }
         Ok(_) => Ok(Array { dims, values }),
     }
 }
@@ -238,7 +245,7 @@ mod tests {
             (&[0, 0, 9, 1, 0, 0, 0, 0], 1, "starts with 00 00 09 01"),
             (&[0, 0, 8], 1, "no complete header"),
             (&[0, 0, 8, 1, 0, 0, 0, 3, 7, 9], 1, "ends after 2"),
-            (&[0, 0, 8, 1, 0, 0, 0, 1, 7, 9], 1, "more follows"),
+            (&[0, 0, 8, 1, 0, 0, 0, 1, 7, 9], 1, "has extra bytes at the end"),
             (&[0, 0, 8, 3, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255], 3, "declares"),
         ];
         for (bytes, rank, words) in cases {

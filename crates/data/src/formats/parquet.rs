@@ -1,5 +1,7 @@
-//! Parquet in the Hugging Face image layout: a struct column with encoded images, a column that numbers their classes,
-//! and metadata that names these. Sites whose classes are numbered in another order map them by name.
+//! Reads Parquet files in the Hugging Face image layout.
+//!
+//! The files have a struct column of encoded images, an integer label column, and class names in the
+//! metadata. Classes are matched by name, so sites may number them differently.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,10 +25,10 @@ use crate::parquet_file::ParquetFile;
 use crate::picture::{Decoded, Encoded, Frame};
 use crate::{DataError, Source, Split, folder, picture, table};
 
-/// The registry's row.
+/// This format's entry in `FORMATS`.
 pub(crate) const FORMAT: Format = Format { files: "train-*.parquet (Hugging Face images)", detect };
 
-/// First and last class of CIFAR's sets, and their number.
+/// The first class, last class and class count that identify CIFAR-10 and CIFAR-100.
 const CIFAR: [(&str, &str, usize); 2] = [("airplane", "truck", 10), ("apple", "worm", 100)];
 
 /// A folder with `train-*.parquet` and `test-*.parquet` (or `validation`) in the Hugging Face image layout: a struct
@@ -34,21 +36,21 @@ const CIFAR: [(&str, &str, usize); 2] = [("airplane", "truck", 10), ("apple", "w
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Parquet {
-    /// The folder.
+    /// The folder that contains the Parquet files.
     pub path: PathBuf,
-    /// The image column; default: `img` or `image`.
+    /// Name of the image column. Default: `img` or `image`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// The label column; default: `label`, `labels` or `fine_label`.
+    /// Name of the label column. Default: `label`, `labels` or `fine_label`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// Number of labels; default: the largest training label plus one.
+    /// Number of classes. Default: the largest training label plus one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub classes: Option<usize>,
-    /// Normalisation, one number per channel.
+    /// Mean of each colour channel, for normalisation. Set it together with `std`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mean: Option<Vec<f32>>,
-    /// Normalisation, one number per channel.
+    /// Standard deviation of each colour channel, for normalisation. Set it together with `mean`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub std: Option<Vec<f32>>,
 }
@@ -66,7 +68,7 @@ fn detect(path: &Path, entries: &[PathBuf]) -> Detected {
         return None;
     }
     match ParquetFile::open(&first) {
-        // It is a table.
+        // A file without binary columns is a table, not an image data set.
         Ok(file) if !file.has_bytes() => None,
         Ok(_) => {
             let name = source.cifar().map_or_else(|| folder_name(path), |classes| format!("cifar{classes}"));
@@ -90,7 +92,8 @@ fn files_in(folder: &Path, split: &str) -> Vec<PathBuf> {
 }
 
 impl Parquet {
-    /// Number of classes, if it is CIFAR by their names, or without names by that of its folder.
+    /// Returns the number of classes if this is CIFAR. It is identified by its class names or, without those,
+    /// by the folder name.
     pub(crate) fn cifar(&self) -> Option<usize> {
         if let Some(names) = self.names() {
             let ends = (names.first()?.as_str(), names.last()?.as_str(), names.len());
@@ -100,7 +103,8 @@ impl Parquet {
         [100, 10].into_iter().find(|classes| name.contains(&format!("cifar{classes}")))
     }
 
-    /// Tells whether classes and scale are left to a run's schema.
+    /// Returns whether the classes and normalisation are unconfigured, so that schema negotiation determines
+    /// them.
     pub(crate) fn can_tell(&self) -> bool {
         self.classes.is_none() && self.mean.is_none() && self.std.is_none() && self.cifar().is_none()
     }
@@ -118,7 +122,7 @@ impl Parquet {
         let found = |folder: &Path| {
             let all = names.iter().map(|name| files_in(folder, name));
             let all: Vec<Vec<PathBuf>> = all.filter(|files| !files.is_empty()).collect();
-            // Competitions number all classes of `test` with −1, and publish those of `validation`.
+            // Competition data sets label all of `test` with −1 and publish only the labels of `validation`.
             let labelled = all
                 .iter()
                 .find(|files| all.len() == 1 || self.labels_in(&files[..1], Tolerance::Strict).is_ok());
@@ -144,13 +148,13 @@ impl Parquet {
         Ok(labels)
     }
 
-    /// Tells whether the first of some files has a column of images.
+    /// Returns whether the first of `files` has an image column.
     pub(crate) fn has_images(&self, files: &[PathBuf]) -> bool {
         let first = files.first().and_then(|path| ParquetFile::open(path).ok());
         first.is_some_and(|file| file.has_bytes() && self.image_column(&file).is_ok())
     }
 
-    /// Encoded images of some files.
+    /// Reads the encoded images from `files`.
     pub(crate) fn rows_in(&self, files: Vec<PathBuf>, tolerance: Tolerance) -> Result<Rows, DataError> {
         let mut rows = Rows { encoded: Vec::new(), origins: Vec::new() };
         for path in files {
@@ -175,7 +179,7 @@ impl Parquet {
     }
 }
 
-/// The files as a run without demands reads them.
+/// Reads the files with default run settings.
 impl Reader for Parquet {
     fn path(&self) -> &Path {
         &self.path
@@ -205,7 +209,7 @@ impl Reader for Parquet {
     }
 }
 
-/// The files and the form that a run gives their images.
+/// A reader for Parquet image files, with the run's requirements for the images.
 pub(crate) struct Shards<'a> {
     source: &'a Parquet,
     form: Form<'a>,
@@ -217,7 +221,7 @@ impl<'a> Shards<'a> {
         Self { source, form, frame: OnceLock::new() }
     }
 
-    /// The split whose files are read for one, and whether they hold both.
+    /// Returns the split whose files provide `split`, and whether those files hold both splits.
     fn origin(&self, split: Split) -> (Split, bool) {
         match self.form.reading {
             Reading::Both | Reading::Untrained if self.source.files(Split::Test).is_err() => {
@@ -231,7 +235,8 @@ impl<'a> Shards<'a> {
         self.source.rows_in(self.source.files(split)?, self.form.tolerance)
     }
 
-    /// The class of each row, by its name where the run or the first file has an order of its own.
+    /// Returns the class index of each row. Classes are mapped by name to the order of the run's schema or of
+    /// the first file.
     fn mapped(&self, split: Split) -> Result<Vec<u32>, DataError> {
         let classes = self.form.schema.map(|schema| schema.classes.clone()).or_else(|| self.source.names());
         let Some(classes) = classes else {
@@ -245,7 +250,7 @@ impl<'a> Shards<'a> {
             let names = file.class_names(column).unwrap_or_default();
             for label in file.labels(column)? {
                 let name = name_of(&names, label as usize);
-                // Names that differ in case alone keep their numbers.
+                // Prefer an exact match, so that names that differ only in case keep their indices.
                 let same = (classes.get(label as usize) == Some(&name)).then_some(label);
                 let class = same.or_else(|| numbers.get(&fold(&name)).copied()).filter(|_| label != BLANK);
                 labels.push(self.form.tolerance.class(class, || {
@@ -261,7 +266,7 @@ impl<'a> Shards<'a> {
         self.form.schema.map(Frame::of_schema).or(self.frame.get().copied())
     }
 
-    /// The form of the run, or of these training images.
+    /// Returns the image format that the run specifies, or else derives it from these training images.
     fn frame_by(&self, rows: &Rows) -> Result<Frame, DataError> {
         if let Some(known) = self.known_frame() {
             return Ok(known);
@@ -271,7 +276,7 @@ impl<'a> Shards<'a> {
     }
 }
 
-/// Name of a class; its number where it has none.
+/// Returns the name of a class, or its index as text if it has no name.
 fn name_of(names: &[String], class: usize) -> String {
     names.get(class).cloned().unwrap_or_else(|| class.to_string())
 }
@@ -295,7 +300,7 @@ impl NamedImages for Shards<'_> {
             return Ok(known);
         }
         match self.rows(Split::Train) {
-            // A coordinator may hold the test images alone.
+            // A coordinator may have only the test images.
             Err(DataError::Missing { .. }) => self.frame_by(&self.rows(Split::Test)?),
             rows => self.frame_by(&rows?),
         }
@@ -357,15 +362,15 @@ impl Reader for Shards<'_> {
     }
 }
 
-/// Encoded images of some files.
+/// The encoded images of one or more Parquet files.
 pub(crate) struct Rows {
     encoded: Vec<ByteArray>,
-    /// The first row of each file, to say where a faulty image is.
+    /// The index of each file's first row, used to locate a faulty image.
     origins: Vec<(usize, PathBuf)>,
 }
 
 impl Rows {
-    /// File of an image, and its row there, from 0.
+    /// Returns the file that contains an image, and its zero-based row in that file.
     pub(crate) fn origin(&self, index: usize) -> (&Path, usize) {
         let (first, path) = &self.origins[self.origins.partition_point(|(first, _)| *first <= index) - 1];
         (path, index - first)

@@ -1,4 +1,4 @@
-//! Describes a data set in LEAF's form, for a schema.
+//! Computes the statistics of a LEAF data set from which a schema is derived.
 
 use rayon::prelude::*;
 use spec::schema::{
@@ -16,7 +16,8 @@ use crate::images::sums;
 use crate::picture::{Decoded, Frame};
 
 impl Leaf {
-    /// Names of the classes, whole numbers from 0; none if something else is predicted.
+    /// Returns the class names, which are the integers from 0 to the largest target. Returns `None` if a
+    /// target is not a valid class number.
     fn classes(&self) -> Option<Vec<String>> {
         let answers = || self.train.answers.iter().chain(&self.test.answers);
         let is_class = |&answer: &f64| answer.fract() == 0.0 && (0.0..CLASSES).contains(&answer);
@@ -24,8 +25,8 @@ impl Leaf {
         answers().all(is_class).then(|| (0..=most as usize).map(|class| class.to_string()).collect())
     }
 
-    /// Describes the training examples for other machines. The classes are all numbers up to the largest, however few
-    /// examples they have.
+    /// Describes the training examples for other machines, with disclosure control. Every integer up to the
+    /// largest label is reported as a class, even if it has few examples.
     pub(crate) fn disclose(&self, run: &DataSpec, site: &str) -> Result<Disclosure, DataError> {
         match (self.describe(run, site)?, &self.train.inputs) {
             (Site::Images(images), Form::Pixels(pixels)) => Disclosure::from_images(images, pixels),
@@ -48,12 +49,13 @@ impl Leaf {
         }
     }
 
-    /// Describes the training examples for use at this site; whole numbers are classes unless the run predicts a number.
+    /// Describes the training examples for local use. Integer targets are classes unless the run specifies
+    /// regression.
     pub(super) fn describe(&self, run: &DataSpec, site: &str) -> Result<Site, DataError> {
         let count = self.train.of.len() as u64;
         let site = site.to_owned();
         if count < LEAST {
-            let expected = format!("at least {LEAST}: a sum over fewer tells of single ones");
+            let expected = format!("at least {LEAST}: a sum over fewer could reveal single examples");
             return Err(DataError::Config { key: "path", value: format!("{count} examples"), expected });
         }
         let classes = self.classes().filter(|_| run.predicts != Some(Predicts::Number));
@@ -61,7 +63,7 @@ impl Leaf {
         let is_text = matches!(self.train.inputs, Form::Texts(_));
         let is_wide = self.length > COLUMNS_MAX && !is_image && !is_text;
         if is_wide {
-            let expected = format!("at most {COLUMNS_MAX} numbers an example, but for images");
+            let expected = format!("at most {COLUMNS_MAX} features per example, except for images");
             return Err(DataError::Config {
                 key: "path",
                 value: format!("{} numbers", self.length),
@@ -81,7 +83,7 @@ impl Leaf {
                 Site::Images(told(site, classes, *frame, pixels))
             }
             (Form::Pictures(_), None) => {
-                let problem = "images with numbers that are no classes";
+                let problem = "images whose targets are not class numbers";
                 return Err(DataError::malformed(&self.file, problem, "a class for each image"));
             }
             (inputs, classes) => {
@@ -113,7 +115,7 @@ fn filter_sums<I: Iterator<Item = f64>>(column: &mut ToldColumn, values: impl Fn
     Histogram::from_numbers(values())
 }
 
-/// Facts about the images of a site.
+/// Builds the description of a site's images.
 fn told(site: String, classes: Vec<String>, frame: Frame, pixels: &[u8]) -> ImageSite {
     let Frame { shape, fit, bits } = frame;
     let (sums, squares) = sums(shape, pixels).into_iter().unzip();

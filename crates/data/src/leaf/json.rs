@@ -1,8 +1,10 @@
-//! LEAF's JSON as a stream: each client is handed on as soon as its examples are complete, so that no file is in memory
-//! as a whole. A message names the client, and the line and column of the file.
+//! A streaming parser for LEAF's JSON files.
 //!
-//! Tweets (Sentiment140) become columns as they are read, each of which says whether one of its words is there: words
-//! find their column by a hash, so that all sites have the same ones and tell no word.
+//! Each client is passed to a callback as soon as its examples are complete, so a whole file is never in
+//! memory. Errors name the client, line and column.
+//!
+//! Tweets (Sentiment140) are converted to binary bag-of-words features by feature hashing. All sites
+//! therefore have the same columns without sharing a vocabulary.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,34 +13,34 @@ use std::io::Read;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-/// Most numbers or characters of one example.
+/// Maximum number of values or characters in one example.
 const LONGEST: usize = 1 << 24;
-/// Place of the text among the attributes of a tweet: id, date, query, user, text.
+/// Index of the text among a tweet's attributes: id, date, query, user, text.
 const TWEET: usize = 4;
-/// Columns for the words of a tweet.
+/// Number of hashed word features per tweet.
 const WORDS: usize = 1 << 10;
 
-/// Inputs of a client's examples, one after the other.
+/// The concatenated inputs of a client's examples.
 #[derive(Debug, Default, PartialEq)]
 pub(super) enum Inputs {
-    /// No example.
+    /// No examples have been read.
     #[default]
     None,
-    /// Lists of so many numbers.
+    /// The length of each feature vector, and the concatenated vectors.
     Numbers(usize, Vec<f32>),
-    /// Texts of so many characters.
+    /// The length of each text in characters, and the concatenated texts.
     Texts(usize, String),
 }
 
-/// Answers of a client's examples: what is predicted.
+/// The prediction targets of a client's examples.
 #[derive(Debug, Default, PartialEq)]
 pub(super) enum Answers {
-    /// No example.
+    /// No examples have been read.
     #[default]
     None,
-    /// Classes, or other numbers.
+    /// Class numbers or regression targets.
     Numbers(Vec<f64>),
-    /// Next characters.
+    /// The next character after each text.
     Characters(Vec<char>),
 }
 
@@ -52,14 +54,14 @@ pub(super) struct Client {
     pub(super) answers: Answers,
 }
 
-/// Number of a client's examples.
+/// The number of examples found for a client, to be checked against `num_samples`.
 struct Found {
     examples: usize,
-    /// Whether they are texts with the character that follows.
+    /// Whether the targets are next characters.
     has_characters: bool,
 }
 
-/// Reads a file; `take` gets each client, and says what is wrong with it.
+/// Parses a file and calls `take` for each client. An error from `take` stops parsing.
 pub(super) fn read(
     source: impl Read,
     take: &mut dyn FnMut(Client) -> Result<(), String>,
@@ -69,7 +71,7 @@ pub(super) fn read(
     reader.end()
 }
 
-/// Reads a value with a visitor that holds what it needs.
+/// Implements `DeserializeSeed` for a stateful visitor.
 macro_rules! seed {
     ($name:ident, $value:ty, $how:ident) => {
         impl<'de> DeserializeSeed<'de> for $name<'_> {
@@ -82,7 +84,7 @@ macro_rules! seed {
     };
 }
 
-/// A whole file.
+/// Visitor for the top-level object of a file.
 struct File<'a> {
     take: &'a mut dyn FnMut(Client) -> Result<(), String>,
 }
@@ -112,7 +114,8 @@ impl<'de> Visitor<'de> for File<'_> {
                 (None, _) => {
                     return Err(A::Error::custom(format!("`users` names {user}, `user_data` does not")));
                 }
-                // LEAF leaves texts out of `test` that overlap those of `train`, and still counts them.
+                // LEAF removes test texts that overlap training texts, but still counts them in
+                // `num_samples`.
                 (Some(there), Some(due)) if there.has_characters && there.examples < due => {}
                 (Some(Found { examples, .. }), Some(due)) if *examples != due => {
                     let said = format!("client {user} has {examples} examples, `num_samples` says {due}");
@@ -125,7 +128,7 @@ impl<'de> Visitor<'de> for File<'_> {
     }
 }
 
-/// `user_data`: gives the number of each client's examples.
+/// Visitor for `user_data`. Returns the number of examples of each client.
 struct Users<'a> {
     take: &'a mut dyn FnMut(Client) -> Result<(), String>,
 }
@@ -152,14 +155,14 @@ impl<'de> Visitor<'de> for Users<'_> {
             let there = Found { examples: client.examples, has_characters };
             (self.take)(client).map_err(|problem| blame(&name, &problem))?;
             if found.insert(name.clone(), there).is_some() {
-                return Err(blame(&name, &"it is there twice"));
+                return Err(blame(&name, &"appears twice"));
             }
         }
         Ok(found)
     }
 }
 
-/// Examples of one client: `x` and `y`.
+/// Visitor for one client's `x` and `y` lists.
 struct Examples<'a> {
     client: &'a mut Client,
 }
@@ -194,7 +197,7 @@ impl<'de> Visitor<'de> for Examples<'_> {
     }
 }
 
-/// The list `x` or `y`.
+/// Visitor for the `x` or `y` list.
 struct List<'a> {
     client: &'a mut Client,
     is_input: bool,
@@ -219,7 +222,7 @@ impl<'de> Visitor<'de> for List<'_> {
     }
 }
 
-/// First element of a list.
+/// The first element of an input list, which distinguishes a feature vector from a tweet.
 enum First {
     Number(f32),
     Text,
@@ -257,7 +260,8 @@ impl Visitor<'_> for AnyFirst {
     }
 }
 
-/// Columns of a text: 1 where one of its words has that column's hash. Marks count as words, as in LEAF's own model.
+/// Converts a text to binary features, with a 1 at the hash of each word. Punctuation marks count as words,
+/// as in LEAF's reference model.
 fn words(text: &str) -> Vec<f32> {
     let mut columns = vec![0.0; WORDS];
     let is_mark = |character: char| ".,!?;".contains(character);
@@ -273,7 +277,7 @@ fn words(text: &str) -> Vec<f32> {
     columns
 }
 
-/// One input: a list of numbers, a text or a tweet.
+/// Visitor for one input: a list of numbers, a text or a tweet.
 struct Input<'a> {
     client: &'a mut Client,
 }
@@ -281,7 +285,7 @@ struct Input<'a> {
 seed!(Input, (), deserialize_any);
 
 impl Input<'_> {
-    /// Counts an example of this length, which all others must have.
+    /// Counts an example and checks that its `length` equals `due`, the length of the earlier examples.
     fn count<E: Error>(self, length: usize, due: usize) -> Result<(), E> {
         self.client.examples += 1;
         if length == due {
@@ -291,7 +295,7 @@ impl Input<'_> {
         Err(E::custom(format!("example {example} has length {length}, those before it {due}")))
     }
 
-    /// Adds the words of a tweet whose first attribute was read.
+    /// Reads the rest of a tweet after its first attribute, and appends its word features.
     fn add_tweet<'de, A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         let mut at = 1;
         let mut text = None;
@@ -341,7 +345,7 @@ impl<'de> Visitor<'de> for Input<'_> {
         while let Some(number) = next {
             if !number.is_finite() || numbers.len() - before == LONGEST {
                 return Err(A::Error::custom(format!(
-                    "expected at most {LONGEST} finite numbers an example"
+                    "expected at most {LONGEST} finite numbers per example"
                 )));
             }
             numbers.push(number);
@@ -369,7 +373,7 @@ impl<'de> Visitor<'de> for Input<'_> {
     }
 }
 
-/// One answer: a number or a character.
+/// Visitor for one target: a number or a character.
 struct Answer<'a> {
     answers: &'a mut Answers,
 }

@@ -1,8 +1,10 @@
-//! LEAF's data sets (Caldas et al. 2018): files of JSON with the examples of each client.
+//! Reads the LEAF benchmark data sets (Caldas et al. 2018), which are JSON files with the examples of each
+//! client.
 //!
-//! `all_data/*.json`, of which every tenth example of a client is for testing, or `train/*.json` and `test/*.json`, here
-//! or in a folder `data`. Examples are lists of numbers, square grey images as flat lists (FEMNIST), texts with the
-//! character that follows (Shakespeare), tweets (Sentiment140), or names of images (CelebA).
+//! The files are either `all_data/*.json`, in which case every tenth example of a client is held out, or
+//! `train/*.json` and `test/*.json`. These folders may be inside `data/`. An example is a list of numbers, a
+//! flattened square greyscale image (FEMNIST), a text with its next character (Shakespeare), a tweet
+//! (Sentiment140), or an image file name (CelebA).
 
 mod describe;
 mod json;
@@ -32,25 +34,26 @@ use super::limit::BoundedStrings;
 use super::picture::Decoded;
 use super::{DataError, DataInfo, Split, folder, quantity};
 
-/// Least side of an image; shorter squares are numbers like others.
+/// Minimum side length of an image. Shorter lists are treated as plain features even if their length is a
+/// square.
 const SIDE: usize = 8;
-/// Bytes that are read at a time.
+/// Size of the read buffer, in bytes.
 const BUFFER: usize = 1 << 20;
-/// Examples of a client for each one that is held out, where no file is.
+/// Without test files, one in this many of a client's examples is held out.
 const HELD_OUT: usize = 10;
-/// Name of what is predicted.
+/// Name of the target column in the schema.
 const ANSWER: &str = "y";
-/// Examples that are read.
+/// The supported kinds of example, for error messages.
 const EXPECTED: &str = "expected numbers, tweets or names of images with a class or number each, or texts with the \
                         character that follows";
-/// Whole numbers from 0 up to this are classes.
+/// Integer targets from 0 up to this limit (exclusive) are treated as classes.
 const CLASSES: f64 = 1_000.0;
 
 /// Files of a data set.
 #[derive(Debug)]
 struct Files {
     train: Vec<PathBuf>,
-    /// Held-out files; nothing if the others are divided.
+    /// The test files, or `None` if test examples are held out from the training files.
     test: Option<Vec<PathBuf>>,
 }
 
@@ -58,41 +61,41 @@ struct Files {
 #[derive(Debug, Default)]
 struct Examples {
     inputs: Form,
-    /// Numbers that are predicted; texts hold the character that follows.
+    /// The numeric targets. Empty for texts, which include their next character.
     answers: Vec<f64>,
-    /// Client of each example.
+    /// The client index of each example.
     of: Vec<u32>,
 }
 
-/// Inputs in the smallest form that holds them.
+/// Inputs in their most compact representation.
 #[derive(Debug, Default)]
 enum Form {
     #[default]
     None,
-    /// Numbers from 0 to 1 that are shades of grey.
+    /// Values between 0 and 1 that are exact 8-bit grey levels.
     Pixels(Vec<u8>),
     Numbers(Vec<f32>),
-    /// Texts, each with the character that follows.
+    /// Concatenated texts, each followed by its next character.
     Texts(String),
-    /// Images in files of their own.
+    /// Images stored in separate files.
     Pictures(Pictures),
 }
 
-/// A data set in memory.
+/// A LEAF data set loaded into memory.
 #[derive(Debug, Default)]
 pub(crate) struct Leaf {
-    /// One of its files.
+    /// The first JSON file, used in messages and to locate image files.
     file: PathBuf,
     clients: Vec<String>,
     index: BTreeMap<String, u32>,
-    /// Numbers or characters of an example.
+    /// Number of values or characters per example.
     length: usize,
     train: Examples,
     test: Examples,
     tolerance: Tolerance,
 }
 
-/// Files of a folder that may be LEAF's.
+/// Lists the JSON files in a folder.
 fn files(folder: &Path) -> Vec<PathBuf> {
     folder::entries(folder).unwrap_or_default().into_iter().filter(|path| is_json(path)).collect()
 }
@@ -101,7 +104,7 @@ fn is_json(path: &Path) -> bool {
     path.is_file() && path.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("json"))
 }
 
-/// Finds the files below a folder, or takes the one that is given.
+/// Finds the data set's files under a folder, or uses `path` itself if it is a JSON file.
 fn find(path: &Path) -> Option<Files> {
     if path.is_file() {
         return is_json(path).then(|| Files { train: vec![path.to_owned()], test: None });
@@ -119,18 +122,19 @@ fn find(path: &Path) -> Option<Files> {
     divided.or_else(whole)
 }
 
-/// Whether a file or folder looks like a data set of LEAF's.
+/// Returns whether a file or folder looks like a LEAF data set.
 pub(crate) fn is_there(path: &Path) -> bool {
     find(path).is_some()
 }
 
-/// Whether a folder has files of LEAF's beside the images that they name, which are no class.
+/// Returns whether a folder holds LEAF files and the image folder that they refer to. That folder must not be
+/// mistaken for a class.
 pub(crate) fn names_images(path: &Path) -> bool {
     pictures::are_in(path) && is_there(path)
 }
 
 impl Form {
-    /// Adds examples; `false` if they are texts among numbers or the other way round.
+    /// Appends examples. Returns `false` if the two kinds are incompatible, such as texts and numbers.
     fn append(&mut self, more: Self) -> bool {
         match (&mut *self, more) {
             (_, Self::None) => {}
@@ -150,7 +154,7 @@ impl Form {
         true
     }
 
-    /// All numbers.
+    /// Returns the inputs as floats. The result is empty for texts and image files.
     fn numbers(&self) -> Cow<'_, [f32]> {
         match self {
             Self::Numbers(numbers) => numbers.into(),
@@ -159,12 +163,13 @@ impl Form {
         }
     }
 
-    /// Whether there is a shade between black and white: 0 and 1 alone are answers to questions.
+    /// Returns whether any value lies strictly between black and white. Data with only 0 and 1 is treated as
+    /// binary features.
     fn has_shades(&self) -> bool {
         matches!(self, Self::Pixels(pixels) if pixels.iter().any(|pixel| (1..255).contains(pixel)))
     }
 
-    /// Numbers as they are, or as shades of grey where they are an image's.
+    /// Stores the values as grey levels if they form square images, and as floats otherwise.
     fn of(numbers: Vec<f32>, length: usize) -> Self {
         match side(length).and_then(|_| pixels(&numbers)) {
             Some(pixels) => Self::Pixels(pixels),
@@ -174,7 +179,7 @@ impl Form {
 }
 
 impl Leaf {
-    /// Reads all files of a data set, some at a time on all cores.
+    /// Reads all files of a data set, in parallel batches of one file per thread.
     pub(crate) fn read(path: &Path) -> Result<Self, DataError> {
         let wanted = "LEAF's files (all_data/*.json, or train/*.json and test/*.json)";
         let Files { train, test } = find(path).ok_or_else(|| DataError::missing(path, wanted))?;
@@ -288,7 +293,7 @@ impl Leaf {
         Ok(())
     }
 
-    /// Checks that examples are as long as those before them.
+    /// Checks that `length` equals the length of the earlier examples.
     fn fits(&mut self, length: usize) -> Result<(), String> {
         if self.length == 0 {
             self.length = length;
@@ -322,13 +327,14 @@ impl Leaf {
         Self { tolerance, ..self }
     }
 
-    /// Form of the images.
+    /// Returns the shape of the inline images.
     fn shape(&self) -> Pixels {
         let side = side(self.length).unwrap_or_default();
         Pixels { channels: 1, height: side, width: side }
     }
 
-    /// Takes the examples of a split as a run has them, by its schema or by that of all training examples.
+    /// Moves the examples of a split into a `Dataset`. Uses the run's schema, or else derives one from the
+    /// training examples.
     pub(crate) fn split(&mut self, run: &DataSpec, split: Split, path: &Path) -> Result<Dataset, DataError> {
         let schema = match &run.schema {
             Some(schema) => schema.clone(),
@@ -359,7 +365,7 @@ impl Leaf {
             DataInfo::Text { sequence, .. } => format!("texts of {sequence} characters"),
         };
         let read = parts.keys.as_ref().map_or(0, |keys| keys.of.len());
-        let mut line = format!("{read} {what}, of {} clients", self.clients.len());
+        let mut line = format!("{read} {what}, of {}", crate::error::plural(self.clients.len(), "client"));
         if read < due {
             let _ = write!(line, "; warning: {} cannot be read", due - read);
         }
@@ -370,7 +376,7 @@ impl Leaf {
         Ok(Dataset::with_blanks(parts).read_as(line).read_by(Some(schema)))
     }
 
-    /// The schema that follows from the training examples.
+    /// Derives a schema from the training examples.
     pub(crate) fn schema(&self, run: &DataSpec, path: &Path) -> Result<Schema, DataError> {
         let agreed = agree_on(vec![self.describe(run, "")?]);
         let Agreed { schema, .. } = agreed
@@ -379,7 +385,7 @@ impl Leaf {
     }
 }
 
-/// Examples as the inputs and answers of a schema.
+/// Converts examples to the inputs and labels that a schema specifies.
 struct Fitter<'a> {
     path: &'a Path,
     run: &'a DataSpec,
@@ -395,7 +401,7 @@ impl Fitter<'_> {
         KeyColumn { names: self.leaf.clients.clone(), of }
     }
 
-    /// Places of the answers among the classes.
+    /// Maps each target to its index in `classes`.
     fn labels(&self, answers: &[f64], classes: &[String]) -> Result<Vec<u32>, DataError> {
         let places: BTreeMap<String, u32> = classes.iter().map(|class| fold(class)).zip(0..).collect();
         let place = |answer: &f64| match places.get(&answer.to_string()) {
@@ -440,7 +446,7 @@ impl Fitter<'_> {
     fn table(&self, schema: &TableSchema, examples: Examples) -> Result<DatasetParts, DataError> {
         let length = self.leaf.length;
         if let Form::Texts(_) | Form::Pictures(_) = examples.inputs {
-            return self.unlike("texts or images", "lists of numbers, as the schema's");
+            return self.unlike("texts or images", "lists of numbers, as the schema specifies");
         }
         let mut places = Vec::new();
         let mut mean = Vec::new();
@@ -484,7 +490,7 @@ impl Fitter<'_> {
         let length = self.leaf.length;
         let sequence = self.run.sequence;
         let Form::Texts(texts) = examples.inputs else {
-            return self.unlike("lists of numbers", "texts, as the schema's");
+            return self.unlike("lists of numbers", "texts, as the schema specifies");
         };
         if sequence + 1 != length {
             let expected = format!("{}, the length of the texts in {}", length - 1, self.path.display());
@@ -512,18 +518,18 @@ impl Fitter<'_> {
     }
 }
 
-/// The side of a square image with so many pixels.
+/// Returns the side length of a square image with this many pixels, if it is at least `SIDE`.
 fn side(pixels: usize) -> Option<usize> {
     let side = pixels.isqrt();
     (side >= SIDE && side * side == pixels).then_some(side)
 }
 
-/// Shades of grey as numbers from 0 to 1.
+/// Converts grey levels to floats between 0 and 1.
 fn shades(pixels: &[u8]) -> Vec<f32> {
     pixels.iter().map(|&pixel| (f64::from(pixel) / 255.0) as f32).collect()
 }
 
-/// Numbers as shades of grey, if all are such.
+/// Converts floats to grey levels, if all of them are multiples of 1/255 between 0 and 1.
 fn pixels(numbers: &[f32]) -> Option<Vec<u8>> {
     let shade = |&number: &f32| {
         let shade = number * 255.0;

@@ -1,7 +1,7 @@
-//! Images that LEAF's files name instead of holding them (CelebA): `raw/img_align_celeba` beside `all_data` or `train`, or
-//! another place in which people keep them with the files.
+//! Loads the images that LEAF files refer to by name (CelebA).
 //!
-//! The schema and the training examples need the same pixels, which are decoded once.
+//! The images are in `raw/img_align_celeba` next to `all_data` or `train`, or in one of a few other common
+//! locations. They are decoded once and used for both the schema and the training examples.
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -15,19 +15,19 @@ use super::super::folder::ENDINGS;
 use super::super::picture::{self, Decoded, Encoded, Frame};
 use super::super::{DataError, limit};
 
-/// Folders with the images, beside a file or up to two levels above it.
+/// Candidate image folders, relative to a JSON file's folder or up to two levels above it.
 const FOLDERS: [&str; 3] = ["raw/img_align_celeba", "img_align_celeba", ""];
-/// Folders from that of a file upwards that may have the images.
+/// Number of ancestor folders of a JSON file that are searched for images.
 const LEVELS: usize = 3;
 
-/// Names of images, and their pixels once they are known.
+/// Image file names, and their pixels once decoded.
 #[derive(Debug, Default)]
 pub(super) struct Pictures {
     names: Vec<String>,
     decoded: OnceLock<(Frame, Decoded)>,
 }
 
-/// Images in the folder that has them.
+/// Image file names and the folder that contains them.
 struct Files<'a> {
     folder: PathBuf,
     names: &'a [String],
@@ -48,12 +48,12 @@ impl Encoded for Files<'_> {
     }
 }
 
-/// Whether a folder has one of the folders with images.
+/// Returns whether `path` contains one of the known image folders.
 pub(super) fn are_in(path: &Path) -> bool {
     FOLDERS.iter().any(|folder| !folder.is_empty() && path.join(folder).is_dir())
 }
 
-/// Whether a text is the plain name of an image.
+/// Returns whether `text` is an image file name without a directory part.
 pub(super) fn is_name(text: &str) -> bool {
     let path = Path::new(text);
     let ending = path.extension().and_then(|ending| ending.to_str()).map(str::to_lowercase);
@@ -70,7 +70,7 @@ impl Pictures {
         self.names.extend(more.names);
     }
 
-    /// Finds the images of the file `json`.
+    /// Finds the folder with the images that the file `json` refers to.
     fn files(&self, json: &Path) -> Result<Files<'_>, DataError> {
         let first = self.names.first().map_or("", String::as_str);
         let places = json.ancestors().skip(1).take(LEVELS);
@@ -81,7 +81,8 @@ impl Pictures {
         }
     }
 
-    /// Pixels in the form that a run gives its images, or in their own.
+    /// Decodes the images to the format `due`. Without it, the format comes from the run's settings and the
+    /// images.
     fn decode(&self, json: &Path, run: &DataSpec, due: Option<Frame>) -> Result<(Frame, Decoded), DataError> {
         let files = self.files(json)?;
         if let Some(frame) = due {
@@ -95,7 +96,7 @@ impl Pictures {
         Ok((frame, picture::decode_all(&files, frame)?))
     }
 
-    /// The images of a site as they are, for the schema.
+    /// Decodes the images without a schema and caches the result, so that a schema can be derived from it.
     pub(super) fn own(&self, json: &Path, run: &DataSpec) -> Result<&(Frame, Decoded), DataError> {
         if self.decoded.get().is_none() {
             let _ = self.decoded.set(self.decode(json, run, None)?);
@@ -103,7 +104,7 @@ impl Pictures {
         Ok(self.decoded.get().expect("it was set"))
     }
 
-    /// The images as the schema of a run has them.
+    /// Decodes the images to the format of a schema, reusing the cached pixels if they match.
     pub(super) fn by_schema(
         mut self,
         json: &Path,

@@ -1,7 +1,7 @@
-//! A Parquet file whose footer and pages are checked before the decoder of `parquet` sees them.
+//! Validates a Parquet file's footer and pages before the `parquet` crate decodes them.
 //!
-//! That decoder makes room for whatever a file claims, so that some kilobytes can cost gigabytes. Here one pass over a
-//! file may unpack to as much as a gzip file of its size.
+//! That crate allocates whatever sizes a file declares, so a few kilobytes could cost gigabytes of memory.
+//! Here, one pass over a file has the same decompression limit as a gzip file of equal size.
 
 use std::sync::Arc;
 
@@ -23,10 +23,10 @@ use super::{
     refusal,
 };
 
-/// Bytes behind the footer: its length, and `PAR1`.
+/// Number of bytes after the footer: its length and the magic `PAR1`.
 const TAIL: u64 = 8;
 
-/// A file with a sound footer.
+/// A Parquet file whose footer has been validated.
 pub(crate) struct CheckedFile {
     read: ReadAt,
     size: u64,
@@ -47,17 +47,17 @@ impl CheckedFile {
         &self.metadata
     }
 
-    /// Bytes of the file.
+    /// Returns the file size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
-    /// Rows that the groups claim to have.
+    /// Returns the total number of rows that the row groups declare.
     pub(crate) fn rows(&self) -> u64 {
         self.metadata.row_groups().iter().map(|group| group.num_rows() as u64).fold(0, u64::saturating_add)
     }
 
-    /// Groups of rows, for one pass over the file.
+    /// Iterates over the row groups, which share one decompression budget.
     pub(crate) fn groups(&self) -> impl Iterator<Item = CheckedGroup<'_>> {
         let budget = Arc::new(UnpackBudget::of(self.size));
         self.metadata.row_groups().iter().map(move |metadata| CheckedGroup {
@@ -81,7 +81,7 @@ fn read_footer(read: &ReadAt, size: u64) -> Result<ParquetMetaData> {
     ParquetMetaDataReader::decode_metadata(&bytes)
 }
 
-/// Checks that the columns lie inside the file and have room beside each other.
+/// Checks that each column chunk lies inside the file, and that their total size does not exceed it.
 fn check_extents(metadata: &ParquetMetaData, size: u64) -> Result<()> {
     let mut stored = 0;
     for group in metadata.row_groups() {
@@ -102,7 +102,7 @@ fn check_extents(metadata: &ParquetMetaData, size: u64) -> Result<()> {
     Ok(())
 }
 
-/// A group of rows whose pages are [`CheckedPages`].
+/// A row group whose pages are read through [`CheckedPages`].
 pub(crate) struct CheckedGroup<'a> {
     read: &'a ReadAt,
     metadata: &'a RowGroupMetaData,

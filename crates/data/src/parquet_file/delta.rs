@@ -1,11 +1,13 @@
-//! Lengths of strings in Parquet's `DELTA_BINARY_PACKED` encoding: a first one, then blocks of packed differences.
+//! Reads string lengths in Parquet's `DELTA_BINARY_PACKED` encoding, which stores a first value and then
+//! blocks of bit-packed differences.
 //!
-//! The decoder makes room for as many lengths as a page claims, and copies the beginning that a string shares with its
-//! predecessor. Both costs are known from the lengths alone.
+//! The decoder allocates as many lengths as a page declares, and copies the prefix that each string shares
+//! with the previous one. Both costs can be computed in advance from the lengths.
 
 use super::thrift::{signed, unsigned};
 
-/// Takes at most `most` lengths off the front of bytes, and adds them up; `None` if there are more, or they are damaged.
+/// Consumes the encoded lengths at the start of `bytes` and returns their sum. Returns `None` if there are
+/// more than `most` or the encoding is corrupt.
 pub(super) fn sum_lengths(bytes: &mut &[u8], most: u32) -> Option<u64> {
     // Some writers leave a page of nulls empty.
     if bytes.is_empty() {
@@ -20,7 +22,7 @@ pub(super) fn sum_lengths(bytes: &mut &[u8], most: u32) -> Option<u64> {
     let mut left = count.saturating_sub(1) as usize;
     while left > 0 {
         let least = signed(bytes)? as u32;
-        // Widths of miniblocks behind the last length mean nothing.
+        // The bit widths of miniblocks after the last value are unspecified.
         for &width in bytes.split_off(..miniblocks)?.iter().take(left.div_ceil(miniblock)) {
             let width = Some(usize::from(width)).filter(|width| *width <= 32)?;
             let packed = bytes.split_off(..bytes.len().min(miniblock.checked_mul(width)? / 8))?;
@@ -34,7 +36,7 @@ pub(super) fn sum_lengths(bytes: &mut &[u8], most: u32) -> Option<u64> {
     Some(sum)
 }
 
-/// The number in `width` bits from bit `start` on, lowest bits first.
+/// Extracts the `width`-bit number that starts at bit `start`, least significant bit first.
 fn bits(packed: &[u8], start: usize, width: usize) -> Option<u32> {
     let bytes = packed.get(start / 8..(start + width).div_ceil(8))?;
     let word = bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
@@ -45,7 +47,7 @@ fn bits(packed: &[u8], start: usize, width: usize) -> Option<u32> {
 mod tests {
     use super::*;
 
-    /// The lengths 7, 5, 3, 1, 2, 3, 4, 5, and a byte behind it.
+    /// The encoded lengths 7, 5, 3, 1, 2, 3, 4, 5, followed by one unrelated byte.
     const EXAMPLE: [u8; 9] = [8, 1, 8, 14, 3, 2, 0b1100_0000, 0b0011_1111, 99];
 
     #[test]

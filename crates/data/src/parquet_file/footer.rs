@@ -1,44 +1,46 @@
-//! Checks the tree of columns in a Parquet footer.
+//! Validates the schema tree in a Parquet footer.
 //!
-//! The decoder makes room for as many children as a group claims, calls itself once for each level of the tree, and
-//! gives each column a copy of the names above it.
+//! The decoder allocates as many children as a group declares, recurses once per level, and copies the
+//! ancestors' names into each column. All three must therefore be bounded.
 
 use super::thrift::{BINARY, I32, I64, LIST, STRUCT, fields, list_header, signed, skip};
 
-/// Most levels of groups in the tree.
+/// Maximum nesting depth of groups.
 const DEPTH_MAX: usize = 64;
-/// Most bytes of the paths of all columns together.
+/// Maximum total size of all column paths, in bytes.
 const PATHS_MAX: u64 = 64 << 20;
-// Fields of `FileMetaData`; the tree is a list in pre-order.
+// Field ids of `FileMetaData`. The schema tree is stored as a list in pre-order.
 const VERSION: i64 = 1;
 const SCHEMA: i64 = 2;
 // Fields of `SchemaElement`.
 const NAME: i64 = 4;
 const NUM_CHILDREN: i64 = 5;
-/// Types of the fields of `SchemaElement`, from the first on. The decoder reads these whatever the file says.
+/// The types of the fields of `SchemaElement`, in order. The decoder assumes these types, whatever the file
+/// declares.
 const ELEMENT: [u8; 10] = [I32, I32, I32, BINARY, I32, I32, I32, I32, I32, STRUCT];
-/// Types of the fields of `FileMetaData` that every footer has, from the first on.
+/// The types of the required fields of `FileMetaData`, in order.
 const FOOTER: [u8; 4] = [I32, LIST, I64, LIST];
 
-/// Checks that each group has the children that it claims; `None` if the footer is damaged.
+/// Checks that each group has as many children as it declares. Returns `None` if the footer is corrupt.
 pub(super) fn check(mut footer: &[u8]) -> Option<()> {
     let mut has_tree = false;
     fields(&mut footer, &FOOTER, &mut |bytes, field, kind| {
         has_tree |= field == SCHEMA;
         match field {
             SCHEMA => check_tree(bytes),
-            // Other fields in front of the tree could hide one.
+            // Only the version may precede the schema. Any other field could conceal a schema from this
+            // check.
             _ if field != VERSION && !has_tree => None,
             _ => skip(bytes, kind),
         }
     })
 }
 
-/// An element of the tree whose children are still to come.
+/// A schema element whose children have not all been read.
 struct Element {
-    /// Children that it still lacks.
+    /// Number of children still to be read.
     children: u64,
-    /// Bytes that its path takes in memory.
+    /// Size of the element's path in memory, in bytes.
     path: u64,
 }
 
@@ -62,7 +64,7 @@ fn check_tree(bytes: &mut &[u8]) -> Option<()> {
     open.is_empty().then_some(())
 }
 
-/// Reads an element, with its name as its path.
+/// Reads a schema element. Its `path` covers only its own name at this point.
 fn read_element(bytes: &mut &[u8]) -> Option<Element> {
     let mut element = Element { children: 0, path: size_of::<String>() as u64 };
     fields(bytes, &ELEMENT, &mut |bytes, field, kind| {
@@ -83,7 +85,7 @@ fn read_element(bytes: &mut &[u8]) -> Option<Element> {
 mod tests {
     use super::*;
 
-    /// A footer of nothing but a tree whose elements have so many children.
+    /// Builds a footer with only a schema tree, whose elements declare the given numbers of children.
     fn footer(children: &[u8]) -> Vec<u8> {
         let elements = children.iter().flat_map(|count| [0x55, count * 2, 0]);
         [0x29, 0xfc, children.len() as u8].into_iter().chain(elements).chain([0]).collect()

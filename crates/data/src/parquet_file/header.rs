@@ -1,7 +1,7 @@
-//! Headers of Parquet's pages: the format's `PageHeader`.
+//! Parses Parquet's `PageHeader` structure.
 //!
-//! The reader of `parquet` is not used: it passes over as many elements as a list in a header claims, even where the file
-//! has ended.
+//! The parser in the `parquet` crate is not used, because it skips as many list elements as a header
+//! declares, even past the end of the file.
 
 use std::ops::Range;
 
@@ -10,25 +10,25 @@ use parquet::{basic::Encoding, column::page::Page};
 
 use super::thrift::{FALSE, I32, STRUCT, TRUE, fields, signed, skip};
 
-/// Field of `PageHeader` with the bytes of the page in the file.
+/// Id of the `PageHeader` field that holds the page's compressed size.
 const STORED_SIZE: i64 = 3;
-// Fields of `PageHeader` of which one describes the page.
+// Ids of the `PageHeader` fields that describe each page type. A header has one of them.
 const DATA: i64 = 5;
 const DICTIONARY: i64 = 7;
 const DATA_V2: i64 = 8;
 
-/// Numbers and truth values of a structure, from its first field on.
+/// The integer and boolean fields of a Thrift struct, in field order.
 type Numbers = [Option<u32>; 7];
 
 /// Header of a page.
 pub(super) struct PageHeader {
-    /// The page, without its bytes.
+    /// The page's metadata, with an empty buffer.
     pub(super) page: Page,
-    /// Place of its bytes, from the beginning of the header.
+    /// Byte range of the page's content, relative to the start of the header.
     pub(super) content: Range<usize>,
 }
 
-/// Reads the header with which bytes begin; `None` if it is damaged or cut off.
+/// Parses the header at the start of `stored`. Returns `None` if it is corrupt or truncated.
 pub(super) fn read_header(stored: &[u8]) -> Option<PageHeader> {
     let mut rest = stored;
     let mut size = None;
@@ -91,7 +91,7 @@ fn encoding(code: u32) -> Option<Encoding> {
 mod tests {
     use super::*;
 
-    /// A dictionary of one value in two bytes, with these fields at the end of its header.
+    /// Builds a two-byte dictionary page with one value, and appends the fields `more` to its header.
     fn dictionary(more: &[u8]) -> Vec<u8> {
         [&[0x15, 4, 0x15, 4, 0x15, 4, 0x4c, 0x15, 2, 0x15, 0, 0], more, b"\0abc"].concat()
     }

@@ -1,7 +1,8 @@
-//! Parquet files, which nobody trusts: [`CheckedFile`] compares what one claims with its length, and a decoder that panics
-//! is an error. [`ParquetFile`] reads single columns, for images.
+//! Reads untrusted Parquet files.
 //!
-//! The plain readers of `parquet` do for these and for tables; arrow would be a large dependency.
+//! [`CheckedFile`] checks the sizes that a file declares against its length, and a decoder panic becomes an
+//! error. [`ParquetFile`] reads single columns, for image data sets. The low-level readers of `parquet` are
+//! enough for images and tables, which avoids the large `arrow` dependency.
 
 mod checked;
 mod delta;
@@ -28,19 +29,19 @@ use crate::unpack::{is_endless, too_large};
 use crate::{DataError, picture};
 use pages::VALUE_BYTES;
 
-/// Records that one call to the column reader asks for.
+/// Number of records requested per call to the column reader.
 const CHUNK: usize = 1024;
 
 fn refusal(problem: impl Into<String>) -> ParquetError {
     ParquetError::General(problem.into())
 }
 
-/// Error that reports a panic of the decoder.
+/// Returns the error that replaces a decoder panic.
 pub(crate) fn gave_up<T>() -> Result<T, ParquetError> {
-    Err(refusal("the Parquet decoder broke down"))
+    Err(refusal("the Parquet decoder failed unexpectedly"))
 }
 
-/// One open file.
+/// An open Parquet file from which image and label columns are read.
 pub(crate) struct ParquetFile {
     path: PathBuf,
     reader: CheckedFile,
@@ -56,15 +57,16 @@ impl ParquetFile {
     }
 
     fn broken(&self, error: &ParquetError) -> DataError {
-        DataError::malformed(&self.path, error.to_string(), "a sound Parquet file")
+        DataError::malformed(&self.path, error.to_string(), "a valid Parquet file")
     }
 
-    /// Checks the bytes of what is read: a few in the file may stand for any number of equal values.
+    /// Checks the decoded size against the decompression limit. A few bytes in the file can encode any number
+    /// of equal values.
     fn check_held(&self, bytes: u64) -> Result<(), DataError> {
         if is_endless(self.reader.size(), bytes) { Err(self.broken(&refusal(too_large()))) } else { Ok(()) }
     }
 
-    /// A complete column has as many values as the footer says.
+    /// Checks that a fully read column has as many values as the footer declares.
     fn check_count(&self, found: usize) -> Result<(), DataError> {
         let declared = self.reader.metadata().file_metadata().num_rows();
         if i64::try_from(found) == Ok(declared) {
@@ -77,7 +79,7 @@ impl ParquetFile {
         ))
     }
 
-    /// Index of the leaf column with one of the `paths` and `types`.
+    /// Finds the index of the leaf column that has one of `paths` and one of `types`.
     pub(crate) fn column(&self, paths: &[String], types: &[Type]) -> Result<usize, DataError> {
         let columns = self.reader.metadata().file_metadata().schema_descr().columns();
         let suits = |path: &String| {
@@ -95,7 +97,7 @@ impl ParquetFile {
         })
     }
 
-    /// Tells whether a column holds bytes that are no text, as one of images does.
+    /// Returns whether any column holds binary data that is not text, as an image column does.
     pub(crate) fn has_bytes(&self) -> bool {
         let columns = self.reader.metadata().file_metadata().schema_descr().columns();
         let is_bytes = |column: &ColumnDescPtr| {
@@ -104,7 +106,7 @@ impl ParquetFile {
         columns.iter().any(is_bytes)
     }
 
-    /// Names of the classes that a column numbers, as Hugging Face's metadata has them.
+    /// Returns the class names of a label column from the Hugging Face metadata.
     pub(crate) fn class_names(&self, column: usize) -> Option<Vec<String>> {
         let metadata = self.reader.metadata().file_metadata();
         let told = metadata.key_value_metadata()?.iter().find(|pair| pair.key == "huggingface")?;
@@ -119,7 +121,7 @@ impl ParquetFile {
         Self { tolerance, ..self }
     }
 
-    /// Up to `most` values of a byte column.
+    /// Reads up to `most` values of a binary column.
     pub(crate) fn bytes(&self, column: usize, most: usize) -> Result<Vec<ByteArray>, DataError> {
         let mut values = Vec::new();
         for group in self.reader.groups() {
@@ -168,8 +170,8 @@ impl ParquetFile {
         picture::guarded(open).unwrap_or_else(gave_up).map_err(|e| self.broken(&e))
     }
 
-    /// Appends the values of one column chunk until there are `most`; a null is an error, or `null` if the
-    /// file is read tolerantly.
+    /// Appends the values of one column chunk until `values` has `most` entries. A null is an error in strict
+    /// mode, and becomes `null` in tolerant mode.
     fn drain<T: DataType>(
         &self,
         mut reader: ColumnReaderImpl<T>,

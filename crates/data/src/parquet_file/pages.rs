@@ -1,4 +1,5 @@
-//! Pages of a Parquet column without lists, unpacked within a budget and compared with what they claim.
+//! Reads the pages of a non-repeated Parquet column. Pages are decompressed within a budget and checked
+//! against their declared sizes.
 
 use std::{
     io::Read,
@@ -26,22 +27,23 @@ use super::{
 };
 use crate::unpack::{most_unpacked, too_large};
 
-/// Most bytes that the decoder takes for a value, beside its content.
+/// The decoder's maximum overhead per value, in bytes.
 pub(super) const VALUE_BYTES: u64 = size_of::<ByteArray>() as u64;
-/// Most bytes that a byte of Snappy becomes: three stand for 64.
+/// Maximum Snappy compression ratio: three bytes can encode 64.
 const SNAPPY_RATIO: usize = 22;
 
-/// Bytes in which a header is looked for, in turn. Some writers put a page's least and largest value into it.
+/// Increasing read sizes to try when parsing a page header, in bytes. Headers can be large, because some
+/// writers include the page's minimum and maximum value.
 const HEADER_BYTES: [u64; 3] = [1 << 10, 1 << 17, 1 << 26];
 
-/// Reader of so many bytes of a file from a place on.
+/// Reads a byte range of a file, given its offset and length.
 pub(super) type ReadAt = Arc<dyn Fn(u64, usize) -> Result<Bytes> + Send + Sync>;
 
-/// Bytes that the pages of a file may still become.
+/// The number of bytes that a file's remaining pages may decompress to.
 pub(super) struct UnpackBudget(AtomicU64);
 
 impl UnpackBudget {
-    /// The budget of a file of this size.
+    /// Creates the budget for a file of `size` bytes.
     pub(super) fn of(size: u64) -> Self {
         Self(AtomicU64::new(most_unpacked(size)))
     }
@@ -56,21 +58,21 @@ impl UnpackBudget {
     }
 }
 
-/// Pages of one column in one group of rows.
+/// A validating reader for the pages of one column chunk.
 pub(super) struct CheckedPages {
     read: ReadAt,
-    /// Place of the pages that are still to come.
+    /// Byte range of the unread pages.
     unread: Range<u64>,
     compression: Compression,
     /// Largest definition level; 0 if no value may be missing.
     level_max: i16,
-    /// Rows that no page has had yet.
+    /// Number of rows not yet covered by a page.
     rows_left: u64,
     budget: Arc<UnpackBudget>,
 }
 
 impl CheckedPages {
-    /// Begins a chunk with so many rows.
+    /// Starts reading a column chunk that has `rows` rows.
     pub(super) fn new(
         read: ReadAt,
         chunk: &ColumnChunkMetaData,
@@ -140,14 +142,14 @@ impl CheckedPages {
         Ok(page)
     }
 
-    /// Unpacks a page whose first bytes are `plain`.
+    /// Decompresses a page, copying its first `plain` bytes unchanged.
     fn unpack(&self, page: Bytes, plain: usize) -> Result<Bytes> {
         let (head, packed) = page.split_at_checked(plain).ok_or_else(cut_off)?;
         let mut unpacked = head.to_vec();
         let most = self.budget.left() + 1;
         let length = match self.compression {
             Compression::UNCOMPRESSED => return Ok(page),
-            // A page of nulls has levels alone.
+            // A page of nulls has only definition levels.
             _ if packed.is_empty() => 0,
             Compression::SNAPPY => {
                 let length = snap::raw::decompress_len(packed).map_err(std::io::Error::from)?;
@@ -164,7 +166,7 @@ impl CheckedPages {
             }
             Compression::LZO | Compression::BROTLI(_) | Compression::LZ4 | Compression::LZ4_RAW => {
                 return Err(refusal(
-                    "it is packed with LZ4, Brotli or LZO: save it with Snappy, Zstandard or gzip",
+                    "it is compressed with LZ4, Brotli or LZO: save it with Snappy, Zstandard or gzip",
                 ));
             }
         };
@@ -172,7 +174,7 @@ impl CheckedPages {
         Ok(unpacked.into())
     }
 
-    /// Bytes in front of the values of a page of the first version, which say where values are missing.
+    /// Returns the size of the definition levels that precede the values in a version 1 data page.
     fn level_bytes(&self, page: &[u8], values: u32, encoding: Encoding) -> usize {
         match encoding {
             _ if self.level_max == 0 => 0,
@@ -192,7 +194,7 @@ impl CheckedPages {
         let mut lengths =
             || sum_lengths(&mut bytes, values).ok_or_else(|| refusal("lengths of strings are damaged"));
         if encoding == Encoding::DELTA_BYTE_ARRAY {
-            // Each string repeats so much of its predecessor.
+            // Charge the prefixes that strings copy from their predecessors.
             self.budget.spend(lengths()?)?;
         }
         lengths().map(drop)

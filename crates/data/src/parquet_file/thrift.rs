@@ -1,12 +1,13 @@
-//! Thrift's compact protocol, in which Parquet has its footer and the headers of its pages.
+//! A minimal parser for Thrift's compact protocol, which Parquet uses for its footer and page headers.
 //!
-//! Each function takes a value off the front of its bytes, and gives `None` if that is damaged or cut off. Every element
-//! of a list takes a byte at least, so that time follows the bytes and not what they claim.
+//! Each function consumes one value from the start of `bytes`, and returns `None` if it is corrupt or
+//! truncated. Every list element consumes at least one byte, so parsing time is bounded by the input length
+//! and not by declared counts.
 
-/// Most levels of structures and lists.
+/// Maximum nesting depth of structs and lists.
 const DEPTH_MAX: usize = 64;
 
-// Types of the protocol.
+// Type ids of the compact protocol.
 pub(super) const TRUE: u8 = 1;
 pub(super) const FALSE: u8 = 2;
 const BYTE: u8 = 3;
@@ -19,7 +20,7 @@ pub(super) const LIST: u8 = 9;
 const SET: u8 = 10;
 pub(super) const STRUCT: u8 = 12;
 
-/// An integer without a sign (ULEB128); Parquet's delta encodings have the same.
+/// Reads an unsigned ULEB128 integer. Parquet's delta encodings use the same format.
 pub(super) fn unsigned(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..u64::BITS).step_by(7) {
@@ -32,15 +33,15 @@ pub(super) fn unsigned(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// An integer whose lowest bit is its sign (zigzag).
+/// Reads a zigzag-encoded signed integer.
 pub(super) fn signed(bytes: &mut &[u8]) -> Option<i64> {
     unsigned(bytes).map(|value| (value >> 1) as i64 ^ -((value & 1) as i64))
 }
 
-/// Reader of a field's value, which is told its number and type.
+/// A callback that consumes a field's value, given the field's id and type.
 type ReadField<'a> = &'a mut dyn FnMut(&mut &[u8], i64, u8) -> Option<()>;
 
-/// Reads a structure whose first fields are of the `known` types.
+/// Reads a struct, calling `read` for each field. The first fields must have the types in `known`.
 pub(super) fn fields(bytes: &mut &[u8], known: &[u8], read: ReadField<'_>) -> Option<()> {
     let mut field = 0;
     loop {
@@ -60,14 +61,14 @@ pub(super) fn fields(bytes: &mut &[u8], known: &[u8], read: ReadField<'_>) -> Op
     }
 }
 
-/// Number and type of the elements of a list.
+/// Reads the element count and element type of a list.
 pub(super) fn list_header(bytes: &mut &[u8]) -> Option<(u64, u8)> {
     let header = *bytes.split_off_first()?;
     let elements = if header >> 4 == 15 { unsigned(bytes)? } else { u64::from(header >> 4) };
     Some((elements, header & 15))
 }
 
-/// Passes over a value. Footers and headers have neither maps nor lists of truth values.
+/// Skips a value. Maps and boolean lists are rejected, because footers and headers have neither.
 pub(super) fn skip(bytes: &mut &[u8], kind: u8) -> Option<()> {
     skip_at(bytes, kind, 0)
 }

@@ -1,18 +1,20 @@
-//! Label skew by a symmetric Dirichlet distribution, in the two forms that results are reported for:
-//! they differ in sizes and in whether examples repeat, so they do not compare.
+//! Non-IID partitions with label skew from a symmetric Dirichlet distribution.
+//!
+//! The literature uses two variants, with and without replacement. They differ in client sizes and in whether
+//! examples repeat, so their results are not comparable.
 
 use super::{Job, labels::pools};
 use crate::DataError;
 use crate::random::{Rng, below, dirichlet, uniform};
 
-/// pFedPT (PFLlib) re-draws until the smallest client has so many examples.
+/// Minimum number of examples per client. pFedPT (PFLlib) resamples until every client has this many.
 const SMALLEST: usize = 8;
 
-/// Draws before giving up; reported settings (100 clients, α = 0.1) need a few dozen.
+/// Maximum number of sampling attempts. Published settings (100 clients, α = 0.1) need a few dozen.
 const ATTEMPTS: usize = 2_000;
 
-/// Divides without replacement (pFedPT, PFLlib): each class by a draw over clients, of which those that
-/// already have their equal share get nothing.
+/// Partitions without replacement (pFedPT, PFLlib). Each class is split by a Dirichlet sample over the
+/// clients, skipping clients that already hold an equal share of the data.
 pub(super) fn without_replacement(
     job: &Job<'_>,
     alpha: f64,
@@ -22,7 +24,7 @@ pub(super) fn without_replacement(
     let enough = job.dataset.len() >= SMALLEST * job.clients;
     job.require(enough, "without replacement every client needs at least 8 examples")?;
     let counts: Vec<usize> = pools.iter().map(Vec::len).collect();
-    // Only counts are drawn again and again; examples move once.
+    // Resample only the counts, and assign the examples once at the end.
     for _ in 0..ATTEMPTS {
         let Some(table) = draw_counts(&counts, job.clients, alpha, rng) else { continue };
         let mut parts = vec![Vec::new(); job.clients];
@@ -42,8 +44,8 @@ pub(super) fn without_replacement(
     )))
 }
 
-/// Divides with replacement (FL-Simulator): equal sizes, each client draws classes from its own prior,
-/// and a class whose examples are used up starts over.
+/// Partitions with replacement (FL-Simulator). Clients have equal sizes, and each samples classes from its
+/// own Dirichlet prior. When a class is exhausted, its examples are reused.
 pub(super) fn with_replacement(
     job: &Job<'_>,
     alpha: f64,
@@ -70,7 +72,8 @@ pub(super) fn with_replacement(
     Ok(parts)
 }
 
-/// Number of examples of each class per client; `None` if a client ends below `SMALLEST`.
+/// Samples the number of examples of each class for each client. Returns `None` if a client gets fewer than
+/// `SMALLEST`.
 fn draw_counts(counts: &[usize], clients: usize, alpha: f64, rng: &mut Rng) -> Option<Vec<Vec<usize>>> {
     let fair = counts.iter().sum::<usize>() as f64 / clients as f64;
     let mut held = vec![0usize; clients];
@@ -80,13 +83,13 @@ fn draw_counts(counts: &[usize], clients: usize, alpha: f64, rng: &mut Rng) -> O
         let is_open = |client: usize| (held[client] as f64) < fair;
         shares.iter_mut().enumerate().filter(|(i, _)| !is_open(*i)).for_each(|(_, p)| *p = 0.0);
         if shares.iter().sum::<f64>() <= 0.0 {
-            // With a tiny alpha the whole mass can fall on full clients.
+            // With a tiny alpha, all the probability mass can fall on clients that are already full.
             shares = (0..clients).map(|i| f64::from(u8::from(is_open(i)))).collect();
         }
         let cuts: Vec<usize> = cumulative(&shares).iter().map(|c| (c * count as f64) as usize).collect();
         let mut row: Vec<usize> = cuts.windows(2).map(|w| w[1] - w[0]).collect();
         row.insert(0, cuts[0]);
-        // Rounding leaves the last examples to the last open client.
+        // Give the rounding remainder to the last client that is not full.
         let last = (0..clients).rev().find(|&i| shares[i] > 0.0)?;
         row[last] += count - row.iter().sum::<usize>();
         row.iter().zip(&mut held).for_each(|(n, held)| *held += n);
@@ -95,7 +98,7 @@ fn draw_counts(counts: &[usize], clients: usize, alpha: f64, rng: &mut Rng) -> O
     held.iter().all(|&n| n >= SMALLEST).then_some(table)
 }
 
-/// Running sums, scaled so that the last is 1.
+/// Returns the cumulative sums, scaled so that the last is 1.
 fn cumulative(weights: &[f64]) -> Vec<f64> {
     let sum: f64 = weights.iter().sum();
     let mut running = 0.0;

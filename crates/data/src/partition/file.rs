@@ -1,14 +1,16 @@
-//! A division that somebody has published: a client's name for each example, or each client's examples.
+//! Reads a published partition from a file, which gives either each example's client or each client's
+//! examples.
 
 use super::{Group, Job};
 use crate::{DataError, table::decode};
 use spec::PartitionSpec;
 use std::collections::BTreeMap;
 
-/// Largest file; a hundred million examples with short names.
+/// Maximum file size in bytes. It allows a hundred million examples with short client names.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// BLAKE3 of the file that divides data; nothing if no file does, or it cannot be read.
+/// Returns the BLAKE3 hash of the partition file. Returns `None` if the partition uses no file or the file is
+/// unreadable.
 pub fn division_digest(spec: Option<&PartitionSpec>) -> Option<String> {
     let Some(PartitionSpec::File { path }) = spec else { return None };
     let mut hash = blake3::Hasher::new();
@@ -16,9 +18,11 @@ pub fn division_digest(spec: Option<&PartitionSpec>) -> Option<String> {
     Some(hash.finalize().to_hex()[..16].to_owned())
 }
 
-/// Reads `path`: JSON `{"name": [0, 5, …], …}` or `[[0, 5, …], …]` with numbers of examples from 0, or text with a client's
-/// name in each line, in the order of the training examples. An example whose line is empty is left out. Numbers may
-/// repeat, as in divisions that were drawn with replacement.
+/// Reads a partition file.
+///
+/// JSON files hold zero-based example indices, as `{"name": [0, 5, …], …}` or `[[0, 5, …], …]`. Indices may
+/// repeat, as in partitions sampled with replacement. Text files hold one client name per line, in the order
+/// of the training examples. An empty line excludes its example.
 pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError> {
     let refuse = |problem: String| job.refuse(format!("{path}: {problem}"));
     let size = std::fs::metadata(path).map_err(|error| refuse(error.to_string()))?.len();
@@ -40,7 +44,7 @@ pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError
             serde_json::from_str(text).map_err(|error| refuse(error.to_string()))?;
         listed.into_iter().map(|examples| Group { name: String::new(), examples }).collect()
     } else {
-        // An empty line is an example that is left out, but behind the last example it is nothing.
+        // An empty line excludes an example, but empty lines after the last example are ignored.
         let all = text.lines().count();
         let used = text.trim_end().lines().count();
         let examples = job.dataset.len();
@@ -65,7 +69,7 @@ pub(super) fn by_file(job: &Job<'_>, path: &str) -> Result<Vec<Group>, DataError
     Ok(groups)
 }
 
-/// Examples of each name, in order of their first lines.
+/// Groups the examples by client name, in order of first appearance.
 fn by_line(text: &str, examples: usize) -> Vec<Group> {
     let mut places = BTreeMap::new();
     let mut groups = Vec::new();

@@ -1,18 +1,19 @@
-//! Division of held-out examples among the clients of a simulation, or of workers that share a data set.
+//! Partitions the held-out examples among simulated clients, or among workers that share a data set.
 
 use super::partition;
 use crate::{DataError, Dataset, Keys};
 use spec::PartitionSpec;
 use std::collections::BTreeMap;
 
-/// Divides `held_out` among the clients to whom `division` gives parts of `train`: for each client the ascending indices
-/// of its examples.
+/// Partitions `held_out` among the clients that `division` creates from `train`. Returns each client's
+/// example indices in ascending order.
 ///
-/// Clients that the data bring are judged by held-out examples of their own, since they may differ in more than their
-/// labels; a client may then have none. All others get equal parts at random: the skew of a run is in its training examples.
+/// Natural clients are evaluated on their own held-out examples, because they may differ in more than their
+/// labels. Such a client may get none. Every other partition gives equal, random shards, so only the training
+/// data is skewed.
 ///
 /// # Errors
-/// If the examples cannot be divided so.
+/// If the examples cannot be partitioned in this way.
 pub fn partition_held_out(
     train: &Dataset,
     held_out: &Dataset,

@@ -1,10 +1,11 @@
-//! Divisions by a fixed number of classes per client, and the class pools that all label skews use.
+//! The pathological non-IID partition, with a fixed number of classes per client, and the per-class example
+//! pools that all label-skew partitions use.
 
 use super::Job;
 use crate::DataError;
 use crate::random::{Rng, shuffle};
 
-/// The examples of each class that has any, each pool shuffled.
+/// Returns the shuffled examples of each non-empty class.
 pub(super) fn pools(job: &Job<'_>, rng: &mut Rng) -> Result<Vec<Vec<usize>>, DataError> {
     let Some(labels) = job.dataset.labels() else {
         return Err(job.refuse("text and numbers have no classes; use iid, size or natural"));
@@ -20,8 +21,8 @@ pub(super) fn pools(job: &Job<'_>, rng: &mut Rng) -> Result<Vec<Vec<usize>>, Dat
     Ok(pools)
 }
 
-/// Every client holds `classes` different classes, every class is held by almost equally many
-/// clients and divided evenly among them.
+/// Gives each client `classes` different classes. Each class goes to about the same number of clients and is
+/// split evenly among them.
 pub(super) fn pathological(
     job: &Job<'_>,
     classes: usize,
@@ -34,7 +35,7 @@ pub(super) fn pathological(
     }
     let mut holders: Vec<Vec<usize>> = vec![Vec::new(); pools.len()];
     for client in 0..job.clients {
-        // The least held classes first; the shuffle settles ties at random.
+        // Prefer the classes with the fewest clients so far. The shuffle breaks ties at random.
         let mut deck: Vec<usize> = (0..pools.len()).collect();
         shuffle(&mut deck, rng);
         deck.sort_by_key(|&class| holders[class].len());

@@ -1,19 +1,19 @@
-//! Held-out examples with a client's own mix of labels: what its personal model is for.
+//! Samples test sets that match a client's label distribution, for evaluating personalised models.
 
 use super::super::{
     dataset::Dataset,
     random::{shuffle, stream},
 };
 
-/// Fewest examples that are looked for: FedSLR's protocol.
+/// Minimum target size of a client's test set, as in FedSLR's protocol.
 const LEAST: usize = 100;
 
-/// A client's part of a held-out set among `clients`, drawn so that labels are mixed as in `histogram` (its
-/// training examples of each class): of `max(held-out / clients, 100)` examples each label's share of the
-/// histogram, rounded down, and at least one of the most frequent label; never more of a label than there are.
-/// Clients may share examples. `key` (the run's seed and the client's number) decides which. Ascending.
+/// Samples held-out examples whose labels follow `histogram`, the client's training examples per class.
+/// Returns their indices in ascending order, or none for text.
 ///
-/// Empty for text, which has no labels.
+/// The target size is `max(held-out / clients, 100)`. Each label gets its share, rounded down and limited to
+/// the available examples, and the most frequent label gets at least one. Clients may share examples. `key`
+/// (the run's seed and the client's index) seeds the sample.
 pub fn matched(held_out: &Dataset, histogram: &[usize], clients: usize, key: &[u64]) -> Vec<usize> {
     let Some(labels) = held_out.labels() else { return Vec::new() };
     let size = (held_out.len() / clients.max(1)).max(LEAST).min(held_out.len());

@@ -1,8 +1,8 @@
-//! How one data set is divided among clients, for simulation and demo.
+//! Partitions one data set among clients, for simulations and the demo.
 //!
-//! Real federations bring their own division; these reproduce the ones that papers report on. Every
-//! partitioner is a pure function of data set, specification, number of clients and seed, and leaves
-//! no client empty.
+//! In a real federation each site already has its own data. These partitions reproduce the IID and non-IID
+//! settings used in papers. Each is a pure function of the data set, specification, client count and seed,
+//! and leaves no client empty.
 
 mod dirichlet;
 mod file;
@@ -24,26 +24,28 @@ use super::dataset::Dataset;
 use super::random::{Rng, shuffle, stream};
 use super::{DataError, Keys};
 
-/// A data set as it is divided among clients.
+/// The assignment of a data set's examples to clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Division {
     /// Ascending indices of each client's examples.
     pub parts: Vec<Vec<usize>>,
-    /// Names that the data, or the file that divides them, have for whoever each client is; empty without any.
+    /// For each client, the names of the natural clients or partition file entries assigned to it. Empty if
+    /// there are no names.
     pub names: Vec<Vec<String>>,
 }
 
-/// Examples that are not parted, and whose they are.
+/// The examples of one natural client, which are always assigned together.
 #[derive(Debug)]
 struct Group {
     name: String,
     examples: Vec<usize>,
 }
 
-/// Number of clients that the data, or the file that divides them, name; `None` for divisions into any number.
+/// Returns the number of clients that the data or the partition file defines, or `None` if the partition
+/// works for any number.
 ///
 /// # Errors
-/// If the division cannot be read, or the data have no names.
+/// If the partition file cannot be read, or the data has no client keys.
 pub fn named_clients(dataset: &Dataset, spec: &PartitionSpec) -> Result<Option<usize>, DataError> {
     let job = Job { dataset, clients: 0, kind: name(spec) };
     let groups = match spec {
@@ -54,10 +56,10 @@ pub fn named_clients(dataset: &Dataset, spec: &PartitionSpec) -> Result<Option<u
     Ok(Some(groups.len()))
 }
 
-/// Divides `dataset` as [`divide`] does, without names.
+/// Partitions `dataset` like [`divide`], but returns only the indices.
 ///
 /// # Errors
-/// Those of [`divide`].
+/// The same as [`divide`].
 pub fn partition(
     dataset: &Dataset,
     spec: &PartitionSpec,
@@ -67,14 +69,14 @@ pub fn partition(
     divide(dataset, spec, clients, seed).map(|division| division.parts)
 }
 
-/// Divides `dataset` among `clients`.
+/// Partitions `dataset` among `clients`.
 ///
-/// Equal arguments give equal parts, on every machine. Only Dirichlet *with* replacement and a file may
-/// give an example to several clients, or twice to one.
+/// The same arguments give the same result on every machine. Only Dirichlet *with* replacement and a
+/// partition file can assign an example more than once.
 ///
 /// # Errors
-/// If a client would be left without an example, if a parameter is out of its range, or if the data
-/// lacks what the division goes by (labels, keys).
+/// If a client would be empty, a parameter is out of range, or the data lacks the labels or keys that the
+/// partition needs.
 pub fn divide(
     dataset: &Dataset,
     spec: &PartitionSpec,
@@ -98,7 +100,7 @@ pub fn divide(
         }
         PartitionSpec::Dirichlet { alpha, replacement } => {
             let alpha = *alpha;
-            // Below 1e-6 the logarithms of the variates lose the digits that tell clients apart.
+            // Below 1e-6, the logarithms of the variates are too imprecise to distinguish clients.
             job.require((1e-6..=1e6).contains(&alpha), "`alpha` must be between 1e-6 and 1e6")?;
             if *replacement {
                 dirichlet::with_replacement(&job, alpha, rng)?
@@ -137,7 +139,7 @@ fn name(spec: &PartitionSpec) -> &'static str {
     }
 }
 
-/// A division that was asked for: of which data, among how many, and of which kind.
+/// The inputs of a partition: the data set, the number of clients and the partition's kind.
 struct Job<'a> {
     dataset: &'a Dataset,
     clients: usize,
@@ -156,14 +158,14 @@ impl Job<'_> {
         if holds { Ok(()) } else { Err(self.refuse(problem)) }
     }
 
-    /// Shuffled examples, sizes proportional to `(i+1)^-exponent` and at least 1; exponent 0 gives
-    /// equal sizes, the first clients one more where it does not come out even.
+    /// Splits the shuffled examples into shards with sizes proportional to `(i+1)^-exponent`, each at
+    /// least 1. Exponent 0 gives equal sizes, with any remainder going to the first clients.
     fn by_size(&self, exponent: f64, rng: &mut Rng) -> Vec<Vec<usize>> {
         let weights: Vec<f64> = (1..=self.clients).map(|i| libm::pow(i as f64, -exponent)).collect();
         self.shuffled(&sizes(&weights, self.dataset.len()), rng)
     }
 
-    /// Shuffled examples in parts of these sizes.
+    /// Shuffles the examples and splits them into shards of the given sizes.
     fn shuffled(&self, sizes: &[usize], rng: &mut Rng) -> Vec<Vec<usize>> {
         let mut order: Vec<usize> = (0..self.dataset.len()).collect();
         shuffle(&mut order, rng);
@@ -177,7 +179,7 @@ impl Job<'_> {
         parts
     }
 
-    /// The examples of each key that has any.
+    /// Groups the examples by natural client, omitting clients without examples.
     fn by_key(&self) -> Result<Vec<Group>, DataError> {
         let Some(Keys { names, of }) = self.dataset.keys() else {
             return Err(self.refuse("the data carries no natural key; choose another partition"));
@@ -191,7 +193,8 @@ impl Job<'_> {
         Ok(groups)
     }
 
-    /// Gives each group to the client that has least so far, the largest first; `what` they are called.
+    /// Assigns the groups, largest first, each to the client with the fewest examples so far. `what` is the
+    /// plural noun for the groups in error messages.
     fn whole_groups(&self, mut groups: Vec<Group>, what: &str) -> Result<Division, DataError> {
         if groups.len() < self.clients {
             let found = groups.len();
@@ -215,7 +218,8 @@ impl Job<'_> {
     }
 }
 
-/// Whole numbers proportional to `weights` that sum to `total`, each at least 1 (largest remainder).
+/// Returns integers proportional to `weights` that sum to `total`, each at least 1, by the largest remainder
+/// method.
 ///
 /// `total` must be at least the number of weights.
 fn sizes(weights: &[f64], total: usize) -> Vec<usize> {

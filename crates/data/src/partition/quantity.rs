@@ -1,5 +1,5 @@
-//! Quantity skew as NIID-Bench has it (Li et al., "Federated Learning on Non-IID Data Silos", 2022): labels are mixed
-//! alike, and sizes are drawn from a symmetric Dirichlet distribution.
+//! Quantity skew as defined by NIID-Bench (Li et al., "Federated Learning on Non-IID Data Silos", 2022). All
+//! clients have the same label distribution, and their sizes follow a symmetric Dirichlet distribution.
 
 use super::{Job, sizes};
 use crate::{
@@ -7,10 +7,10 @@ use crate::{
     random::{Rng, dirichlet},
 };
 
-/// Sizes are drawn again until the smallest client has so many examples.
+/// Minimum number of examples per client. Sizes are resampled until every client has this many.
 const SMALLEST: usize = 10;
 
-/// Draws before giving up.
+/// Maximum number of sampling attempts.
 const ATTEMPTS: usize = 2_000;
 
 pub(super) fn by_quantity(job: &Job<'_>, alpha: f64, rng: &mut Rng) -> Result<Vec<Vec<usize>>, DataError> {

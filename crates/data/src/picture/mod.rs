@@ -1,7 +1,9 @@
-//! Encoded images to planes of bytes, as a viewer shows them: turned, over white, with the range that the camera used.
+//! Decodes images to planar bytes as a viewer would show them: upright, composited over white, and scaled to
+//! the bit depth in use.
 //!
-//! All images of a set become alike. What that is, its [`Frame`], follows from all of them and not from the first, so
-//! that neither a grey picture among coloured ones nor a dark one among bright ones is read differently.
+//! All images of a data set are converted to one format, a [`Frame`]. It is derived from all the images and
+//! not just the first, so that a greyscale image among colour ones, or a dark image among bright ones, is
+//! decoded like the rest.
 
 #[cfg(test)]
 mod tests;
@@ -23,49 +25,49 @@ use super::DataError;
 use super::augment::Pixels;
 use tiff::Palette;
 
-/// Longest side of an image that is taken seriously, pixels.
+/// Maximum width or height of an image, in pixels.
 const LONGEST: u32 = 1 << 15;
 
-/// Most pixels of one image: more than any camera has.
+/// Maximum number of pixels in an image. It exceeds the resolution of any camera.
 const PIXELS: u64 = 1 << 28;
 
-/// Largest split that is held in memory, bytes.
+/// Maximum size of a decoded split, in bytes.
 const MOST: usize = 1 << 33;
 
-/// Images of a set for each one that may be damaged.
+/// At most one in this many images may be corrupt.
 const DAMAGED: usize = 10;
 
-/// Sizes that a message lists.
+/// Maximum number of image sizes listed in a message.
 const LISTED: usize = 6;
 
-/// Encoded images by their number.
+/// An indexed collection of encoded images.
 pub(crate) trait Encoded: Sync {
     /// Number of images.
     fn len(&self) -> usize;
     /// Encoded bytes of an image.
     fn bytes(&self, index: usize) -> Result<Cow<'_, [u8]>, DataError>;
-    /// Error about an image: what is wrong with it and what was expected.
+    /// Builds an error that locates the image at `index` and states the problem and what was expected.
     fn blame(&self, index: usize, problem: String, expected: String) -> DataError;
 }
 
-/// Common form of all images of a set.
+/// The shape, resize mode and bit depth that all images of a data set are converted to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) shape: Pixels,
     pub(crate) fit: Fit,
-    /// Bits of a sample that are used: the largest number of so many bits is white.
+    /// Number of significant bits per sample. The value `2^bits − 1` is white.
     pub(crate) bits: u8,
 }
 
-/// Images of one form, and which of them could not be read.
+/// Decoded images in a common format, with a list of those that failed.
 #[derive(Debug)]
 pub(crate) struct Decoded {
-    /// Numbers of the images that were read.
+    /// Indices of the images in `pixels`.
     pub(crate) kept: Vec<usize>,
     pub(crate) pixels: Vec<u8>,
-    /// Number and cause of each that is damaged.
+    /// The index and error message of each corrupt image.
     pub(crate) damaged: Vec<(usize, String)>,
-    /// Number of files with several pages or frames, of which the first is read.
+    /// Number of files with several pages or frames. Only the first is read.
     pub(crate) several: usize,
 }
 
@@ -78,21 +80,22 @@ pub(crate) fn guarded<T>(decoder: impl FnOnce() -> T) -> Option<T> {
 }
 
 fn careful<T>(decoder: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    guarded(decoder).unwrap_or_else(|| Err("the image decoder broke down".into()))
+    guarded(decoder).unwrap_or_else(|| Err("the image decoder failed unexpectedly".into()))
 }
 
-/// Facts about an image that are known before it is decoded.
+/// Image properties that are known before decoding.
 #[derive(Clone, Copy)]
 struct Header {
     height: usize,
     width: usize,
     coloured: bool,
-    /// More than 8 bits a sample.
+    /// Whether samples have more than 8 bits.
     deep: bool,
 }
 
 impl Header {
-    /// Whether images of both forms become alike; a size of 0 stands for any.
+    /// Returns whether this image can be decoded to the same format as `due`. A height of 0 in `due` matches
+    /// any size.
     fn is_like(self, due: Self) -> bool {
         let has_size = due.height == 0 || (self.height, self.width) == (due.height, due.width);
         has_size && self.coloured == due.coloured && !self.deep
@@ -112,7 +115,7 @@ fn decoder(encoded: &[u8]) -> Result<(impl ImageDecoder + '_, Orientation), Stri
     let mut decoder = reader.into_decoder().map_err(|e| e.to_string())?;
     let (width, height) = decoder.dimensions();
     if width == 0 || height == 0 {
-        return Err(format!("{width} × {height} pixels are no picture"));
+        return Err(format!("{width} × {height} pixels is an empty image"));
     }
     if u64::from(width) * u64::from(height) > PIXELS {
         return Err(format!("{width} × {height} pixels are more than {PIXELS}"));
@@ -120,13 +123,13 @@ fn decoder(encoded: &[u8]) -> Result<(impl ImageDecoder + '_, Orientation), Stri
     if is_cut_off(encoded, u64::from(width) * u64::from(height)) {
         return Err(format!("the file ends before its {width} × {height} pixels"));
     }
-    // Damaged metadata do not make a picture unreadable.
+    // Corrupt metadata does not make the image unreadable.
     let orientation = decoder.orientation().unwrap_or(Orientation::NoTransforms);
     Ok((decoder, orientation))
 }
 
-/// Whether a GIF has fewer bytes than so many pixels take at least: its decoder fills memory for all of them first. A code
-/// of 12 bits stands for 4,096 pixels at most.
+/// Returns whether a GIF is too short to hold `pixels` pixels. Its decoder would allocate memory for all of
+/// them before noticing. One 12-bit code encodes at most 4,096 pixels.
 fn is_cut_off(encoded: &[u8], pixels: u64) -> bool {
     encoded.starts_with(b"GIF") && pixels > 1 << 24 && pixels / 2_731 > encoded.len() as u64
 }
@@ -168,12 +171,13 @@ fn header(encoded: &[u8]) -> Result<Header, String> {
     })
 }
 
-/// Tells whether a file's format saves greys as colours, so that only its pixels tell which it has: BMP, GIF and WebP.
+/// Returns whether the format stores greyscale as colour (BMP, GIF and WebP), so that only the pixels show
+/// which it is.
 fn has_no_grey(encoded: &[u8]) -> bool {
     matches!(image::guess_format(encoded), Ok(ImageFormat::Bmp | ImageFormat::Gif | ImageFormat::WebP))
 }
 
-/// A picture as every format gives it: grey if it was grey before it was saved.
+/// Decodes an image, restoring greyscale if the file format stored it as colour.
 fn open(encoded: &[u8]) -> Result<DynamicImage, String> {
     let image = upright(encoded)?;
     let grey = image.as_rgb8().filter(|_| has_no_grey(encoded)).and_then(|pixels| {
@@ -183,7 +187,7 @@ fn open(encoded: &[u8]) -> Result<DynamicImage, String> {
     Ok(grey.map_or(image, DynamicImage::from))
 }
 
-/// A picture the right way up, with nothing behind it but white.
+/// Decodes an image, applies its orientation and composites any transparency over white.
 fn upright(encoded: &[u8]) -> Result<DynamicImage, String> {
     let palette = Palette::of(encoded);
     let (decoder, orientation) = decoder(palette.as_ref().map_or(encoded, |palette| &palette.as_grey))?;
@@ -221,7 +225,7 @@ fn upright(encoded: &[u8]) -> Result<DynamicImage, String> {
     if coloured {
         return Ok(DynamicImage::ImageRgba8(pixels).into_rgb8().into());
     }
-    // Three equal channels: the first is the grey itself, which a weighted mean could miss by one.
+    // The three channels are equal, so take the first. A weighted mean could be off by one.
     let (width, height) = pixels.dimensions();
     let grey = pixels.pixels().map(|pixel| pixel[0]).collect();
     let grey = image::GrayImage::from_raw(width, height, grey).ok_or("no pixel")?;
@@ -229,13 +233,14 @@ fn upright(encoded: &[u8]) -> Result<DynamicImage, String> {
 }
 
 impl Frame {
-    /// The form that a schema gives.
+    /// Returns the format that a schema specifies.
     pub(crate) fn of_schema(schema: &ImageSchema) -> Self {
         let ImageSchema { channels, height, width, fit, bits, .. } = *schema;
         Self { shape: Pixels { channels, height, width }, fit, bits }
     }
 
-    /// Decides the common form of a set's images; `size`: rows and columns to which they are scaled.
+    /// Determines the common format of a set of images. `size` is the height and width to scale them to, if
+    /// any.
     pub(crate) fn of(
         images: &dyn Encoded,
         size: Option<Size>,
@@ -278,7 +283,7 @@ impl Frame {
         Ok(Self { shape: Pixels { channels, height, width }, fit, bits })
     }
 
-    /// An image as planes of this form.
+    /// Decodes an image to planar bytes in this format.
     pub(crate) fn planes(&self, encoded: &[u8]) -> Result<Vec<u8>, String> {
         careful(|| {
             let image = self.scaled(open(encoded)?);
@@ -348,7 +353,7 @@ fn expected() -> String {
     "a PNG, JPEG, TIFF, BMP, GIF or WebP image".to_owned()
 }
 
-/// 10, 12, 14 or 16: the least that holds every sample of these images.
+/// Returns the smallest bit depth among 10, 12, 14 and 16 that fits every sample of the images in `deep`.
 fn used_bits(images: &dyn Encoded, deep: &[usize]) -> Result<u8, DataError> {
     let largest = |index: &usize| {
         let bytes = images.bytes(*index)?;
@@ -360,12 +365,13 @@ fn used_bits(images: &dyn Encoded, deep: &[usize]) -> Result<u8, DataError> {
     Ok([10, 12, 14].into_iter().find(|bits| most < 1 << bits).unwrap_or(16))
 }
 
-/// Decodes all images, in parallel. A few damaged ones are left out; of more than a tenth the first is the error.
+/// Decodes all images in parallel, skipping corrupt ones. If more than a tenth are corrupt, returns the error
+/// of the first.
 pub(crate) fn decode_all(images: &dyn Encoded, frame: Frame) -> Result<Decoded, DataError> {
     Ok(decode_like(images, frame, None)?.expect("nothing is compared"))
 }
 
-/// Decodes all images, in parallel, and keeps every one. One that cannot be read is black and listed in `damaged`.
+/// Decodes all images in parallel without skipping any. An unreadable image is black and listed in `damaged`.
 pub(crate) fn decode_in_place(images: &dyn Encoded, frame: Frame) -> Result<Decoded, DataError> {
     let mut pixels = allocate(images, frame)?;
     let decode = |(index, slot): (usize, &mut [u8])| {
@@ -387,8 +393,8 @@ fn allocate(images: &dyn Encoded, frame: Frame) -> Result<Vec<u8>, DataError> {
     })
 }
 
-/// Decodes images that are all like the first, reading each once; nothing if one is not, or has more than 8 bits a
-/// sample: [`Frame::of`] has to look at all of them then.
+/// Decodes the images in a single pass, assuming that all have the format of the first. Returns `None` if one
+/// differs or has more than 8 bits per sample. The caller must then inspect them all with [`Frame::of`].
 pub(crate) fn decode_alike(
     images: &dyn Encoded,
     size: Option<Size>,
@@ -401,7 +407,7 @@ pub(crate) fn decode_alike(
     let (height, width) = size.map_or((first.height, first.width), Size::rows_and_columns);
     let shape = Pixels { channels: if first.coloured { 3 } else { 1 }, height, width };
     if images.len().checked_mul(shape.len()).is_none_or(|bytes| bytes > MOST) {
-        // The first may be larger than others.
+        // The first image may be larger than the rest, so this is not yet an error.
         return Ok(None);
     }
     let frame = Frame { shape, fit, bits: 8 };
@@ -409,7 +415,7 @@ pub(crate) fn decode_alike(
     Ok(decode_like(images, frame, Some(due))?.map(|decoded| (frame, decoded)))
 }
 
-/// Decodes images; nothing if one is unlike `due`, where a size of 0 stands for any.
+/// Decodes the images. Returns `None` if one does not match `due`, in which a height of 0 matches any size.
 fn decode_like(
     images: &dyn Encoded,
     frame: Frame,
@@ -422,7 +428,7 @@ fn decode_like(
     let several = AtomicUsize::new(0);
     let is_like = |bytes: &[u8]| {
         let Some(due) = due else { return true };
-        // A damaged one is like any: decoding it says what is wrong.
+        // Treat a corrupt header as a match, so that decoding reports the error.
         let is_other = header(bytes).is_ok_and(|found| !found.is_like(due));
         has_other.fetch_or(is_other, Ordering::Relaxed);
         !is_other
@@ -451,8 +457,11 @@ fn decode_like(
     let damaged: Vec<(usize, String)> = damaged.into_iter().flatten().collect();
     if damaged.len() * DAMAGED > images.len() {
         let (first, problem) = &damaged[0];
-        let problem =
-            if damaged.len() == 1 { problem.clone() } else { format!("{problem} ({} such)", damaged.len()) };
+        let problem = if damaged.len() == 1 {
+            problem.clone()
+        } else {
+            format!("{problem} ({} unreadable images in total)", damaged.len())
+        };
         return Err(images.blame(*first, problem, expected()));
     }
     let bad: BTreeSet<usize> = damaged.iter().map(|(index, _)| *index).collect();

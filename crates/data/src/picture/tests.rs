@@ -1,4 +1,4 @@
-//! Pictures in several formats, forms and depths become the same planes.
+//! Tests that images in different file formats, orientations and bit depths decode to the same pixels.
 
 use super::*;
 use image::{DynamicImage, ImageEncoder, ImageFormat, RgbImage, Rgba, RgbaImage, codecs::png::PngEncoder};
@@ -58,12 +58,12 @@ fn a_picture_without_rows_is_damaged() {
     let mut empty = written(picture(), ImageFormat::Gif);
     empty[8..10].fill(0);
     let error = decoded(&vec![empty], None).unwrap_err().to_string();
-    assert!(error.contains("9 × 0 pixels are no picture"), "{error}");
+    assert!(error.contains("9 × 0 pixels is an empty image"), "{error}");
 }
 
 #[test]
 fn pictures_are_turned_as_their_camera_says() {
-    // One entry: the orientation is 6, a quarter to the right.
+    // EXIF data with one entry: orientation 6, a clockwise quarter turn.
     let exif = [b"II*\0\x08\0\0\0\x01\0\x12\x01\x03\0\x01\0\0\0".as_slice(), &[6, 0, 0, 0, 0, 0, 0, 0]];
     let lying = image::imageops::rotate270(&picture());
     let mut bytes = Vec::new();
@@ -111,7 +111,7 @@ fn a_few_damaged_pictures_are_left_out() {
     let Decoded { kept, pixels, damaged, .. } = decode_all(&images, frame).unwrap();
     assert_eq!((kept.len(), pixels.len(), damaged[0].0), (19, 19 * 189, 3));
     (0..4).for_each(|index| images[index].truncate(60));
-    assert!(decode_all(&images, frame).unwrap_err().to_string().contains("(4 such)"));
+    assert!(decode_all(&images, frame).unwrap_err().to_string().contains("(4 unreadable images in total)"));
 }
 
 #[test]

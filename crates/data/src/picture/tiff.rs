@@ -1,31 +1,32 @@
-//! Facts of a TIFF file's first directory that the image decoder does not tell, or does not take: palettes, BigTIFF, pages.
+//! Handles TIFF features that the image decoder does not report or support: palettes, BigTIFF and multiple
+//! pages.
 //!
-//! Microscopes, scanners and maps write them. A palette's image is decoded as one of greys, which are the numbers of its
-//! colours.
+//! Microscopes, scanners and mapping software write such files. A palette image is decoded as greyscale, and
+//! its values are then used as colour indices.
 
 use image::{GrayImage, Rgb, RgbImage};
 use std::ops::Range;
 
-/// Tag of the entry that says how samples are meant, and two of its values.
+/// The `PhotometricInterpretation` tag and two of its values.
 const INTERPRETATION: u64 = 262;
 const BLACK_IS_ZERO: u8 = 1;
 const PALETTE: u64 = 3;
-/// Tag of the colours of a palette: all reds, all greens, all blues.
+/// The `ColorMap` tag. It lists all red levels, then all green, then all blue.
 const COLOURS: u64 = 320;
 
-/// Colours of an image, and its file as one of greys.
+/// The colours of a palette image, and a copy of its file marked as greyscale.
 pub(super) struct Palette {
     pub(super) as_grey: Vec<u8>,
     colours: Vec<Rgb<u8>>,
 }
 
-/// First directory of a file.
+/// The first image file directory (IFD) of a TIFF file.
 struct Directory<'a> {
     bytes: &'a [u8],
     is_little: bool,
     /// BigTIFF, whose offsets and counts have 8 bytes.
     is_big: bool,
-    /// Place of the first entry, and number of entries.
+    /// Offset of the first entry.
     first: usize,
     entries: usize,
 }
@@ -55,7 +56,7 @@ impl<'a> Directory<'a> {
         let at = header.place(if is_big { 8..16 } else { 4..8 })?;
         let first = at.checked_add(if is_big { 8 } else { 2 })?;
         let entries = header.place(at..first)?;
-        // A declared number never decides how far somebody looks.
+        // Bound the declared entry count by the file size.
         (entries <= bytes.len() / header.entry_size()).then_some(Self { first, entries, ..header })
     }
 
@@ -77,7 +78,8 @@ impl<'a> Directory<'a> {
         usize::try_from(self.number(at)?).ok().filter(|place| *place < self.bytes.len())
     }
 
-    /// Number of values of an entry, and the place of the field that holds one, or the place of several.
+    /// Finds the entry with `tag`. Returns its value count and the offset of its value field, which holds
+    /// either a single value or the offset of several.
     fn entry(&self, tag: u64) -> Option<(u64, usize)> {
         let starts = (0..self.entries).map(|entry| self.first + entry * self.entry_size());
         let at = starts.into_iter().find(|at| self.number(*at..at + 2) == Some(tag))?;
@@ -87,7 +89,7 @@ impl<'a> Directory<'a> {
 }
 
 impl Palette {
-    /// The palette of a TIFF file that has one.
+    /// Reads the palette of a TIFF file, if it has one.
     pub(super) fn of(bytes: &[u8]) -> Option<Self> {
         let directory = Directory::first(bytes)?;
         let (_, interpretation) = directory.entry(INTERPRETATION)?;
@@ -108,7 +110,7 @@ impl Palette {
         Some(Self { as_grey, colours: (0..colours).map(colour).collect() })
     }
 
-    /// Gives each pixel its colour; a number without one is black.
+    /// Replaces each index with its palette colour. An index outside the palette becomes black.
     pub(super) fn paint(&self, numbers: &GrayImage) -> RgbImage {
         // Samples of one bit are decoded as 0 and 255.
         let last = if self.colours.len() == 2 { 1 } else { u8::MAX };

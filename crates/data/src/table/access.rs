@@ -1,7 +1,9 @@
-//! Decides whether the owner's `leave_out`, `use`, `label` and `key` allow the columns of a run's schema.
+//! Checks a run's schema against the columns that the data owner allows with `leave_out`, `use`, `label` and
+//! `key`.
 //!
-//! [`check_names`] needs no file, so a worker can decline a run at admission. [`check_header`] repeats it when a table
-//! is loaded and adds what only the header shows: which of two similar names is meant, and which label is the default.
+//! [`check_names`] needs no file, so a worker can decline a run at admission. [`check_header`] repeats the
+//! check when the table is loaded. It also resolves what needs the header: which of two similar names is
+//! meant, and which column is the default label.
 
 use super::{Refusal, TableKeys, header::Header};
 use spec::schema::{TableSchema, fold_name};
@@ -25,7 +27,7 @@ pub(crate) fn check_names(keys: &TableKeys, schema: &TableSchema) -> Result<(), 
     if is_named(keys.label.as_ref(), local) {
         return Ok(());
     }
-    // Any other name may be the run's name for the owner's `label`, which is then the column that is read.
+    // Any other label name may be the run's alias for the owner's `label`, in which case that column is read.
     let reasons = [
         ("leave_out", keys.leaves_out(local)),
         ("key", is_named(keys.key.as_ref(), local)),
@@ -34,8 +36,8 @@ pub(crate) fn check_names(keys: &TableKeys, schema: &TableSchema) -> Result<(), 
     refuse_first(&reasons, &schema.label.name, LABEL)
 }
 
-/// Refuses a schema that reaches an excluded column of this table. `default_label` finds the column that the site
-/// predicts if its owner names none.
+/// Rejects a schema that resolves to an excluded column of this table. `default_label` returns the label
+/// column to use if the owner configured none.
 pub(super) fn check_header(
     header: Header<'_>,
     keys: &TableKeys,
@@ -66,7 +68,8 @@ pub(super) fn check_left_out_exist(header: Header<'_>, keys: &TableKeys) -> Resu
 const INPUT: &str = "an input";
 const LABEL: &str = "the label";
 
-/// Refuses a column with the first key that excludes it. The text names nothing that is not in the run file.
+/// Returns an error for the first key in `reasons` that excludes the column. The message names no column that
+/// is not already in the run file.
 fn refuse_first(reasons: &[(&'static str, bool)], column: &str, role: &str) -> Result<(), Refusal> {
     let Some((key, _)) = reasons.iter().find(|(_, excludes)| *excludes) else { return Ok(()) };
     let text = format!(

@@ -1,5 +1,5 @@
-//! A workbook's sheet as the text that a reader of text then takes like any other: parted by tabs, with decimal points
-//! and dates in one form, whatever the format of their cells.
+//! Converts a spreadsheet to tab-separated text for the text table reader. Numbers get decimal points and
+//! dates one common format, whatever the cell formatting.
 
 use super::{Refusal, TableKeys, cell, cell::Mark, layout::too_wide, repeats};
 use crate::{blank::Tolerance, unpack::is_endless};
@@ -7,32 +7,34 @@ use calamine::{Data, Reader, Sheets, open_workbook_auto_from_rs};
 use spec::schema::COLUMNS_MAX;
 use std::io::{BufReader, Cursor};
 
-/// Most bytes that a workbook may become when it is unpacked.
+/// Maximum decompressed size of a workbook, in bytes.
 pub(super) const LARGEST: u64 = 2 << 30;
-/// Least bytes that a cell takes in memory.
+/// Minimum memory per cell, in bytes.
 const CELL: u64 = 24;
-/// Bytes up to which empty cells are taken: a stray one in a sheet's last row makes a million rows.
+/// Memory that repeated cells may use before the decompression limit applies, in bytes. One stray cell in a
+/// sheet's last row creates a million empty rows.
 const STRAY_BYTES: u64 = 512 << 20;
-/// Rows with too many columns that may be strays.
+/// Number of overly wide rows that are tolerated as stray cells.
 const STRAYS: usize = 100;
-/// Most rows that a spreadsheet has.
+/// Maximum number of rows in a spreadsheet.
 const SHEET_ROWS: usize = 1 << 20;
 
 type Bytes<'a> = Cursor<&'a [u8]>;
 
-/// Whether these are the first bytes of a workbook: a zip file, or an OLE container.
+/// Returns whether `bytes` start like a workbook: a ZIP file or an OLE container.
 pub(super) fn is_book(bytes: &[u8]) -> bool {
     bytes.starts_with(b"PK\x03\x04") || bytes.starts_with(&[0xd0, 0xcf, 0x11, 0xe0])
 }
 
-/// The sheet that is named, or the first that holds a table; and a note if there are others.
+/// Converts the configured sheet to text, or else the first sheet that holds a table. Also returns a note
+/// naming the sheet if there are several.
 pub(super) fn text(
     bytes: &[u8],
     keys: &TableKeys,
     tolerance: Tolerance,
 ) -> Result<(String, Option<String>), Refusal> {
     let broken = |error: &dyn std::fmt::Display| {
-        Refusal::new("damaged", format!("is no workbook that can be read: {error}"))
+        Refusal::new("damaged", format!("is not a readable workbook: {error}"))
     };
     if bytes.starts_with(b"PK") {
         let packed = bytes.len() as u64;
@@ -82,7 +84,7 @@ pub(super) fn text(
 /// Adds the rows of a sheet to `lines`.
 fn sheet(book: &mut Sheets<Bytes<'_>>, name: &str, mut lines: Lines) -> Result<Lines, calamine::Error> {
     if let Sheets::Xlsx(book) = book {
-        // Cell by cell: a range of all cells takes 20 times their text.
+        // Stream the cells, because loading the whole range takes 20 times the size of its text.
         let mut cells = book.worksheet_cells_reader(name)?;
         while let Some(cell) = cells.next_cell()?
             && !lines.is_too_wide()
@@ -100,21 +102,23 @@ fn sheet(book: &mut Sheets<Bytes<'_>>, name: &str, mut lines: Lines) -> Result<L
     Ok(lines)
 }
 
-/// Rows of a sheet as text.
+/// Writes the cells of a sheet as tab-separated rows.
 pub(super) struct Lines {
     writer: csv::Writer<Vec<u8>>,
     row: u32,
     cells: Vec<String>,
-    /// Columns of the header, to which shorter rows are filled up: a sheet does not store the gaps at their ends.
+    /// Width of the header. Shorter rows are padded to it, because a sheet does not store trailing empty
+    /// cells.
     width: usize,
-    /// Rows with at least two cells.
+    /// Number of rows with at least two values.
     filled: usize,
-    /// Rows with more columns than are read, and the most that one has.
+    /// Number of rows that exceed the column limit.
     wide: usize,
     widest: usize,
-    /// Whether texts that are numbers are read with decimal commas.
+    /// Whether numbers stored as text are parsed with a decimal comma.
     commas: bool,
-    /// Whether such a text proves a decimal comma, and whether one proves a point.
+    /// Whether any number stored as text has an unambiguous decimal comma. `has_points` is the same for a
+    /// decimal point.
     has_commas: bool,
     has_points: bool,
     /// If tolerant, empty rows are written too, so that no cell decides the position of another row.
@@ -122,7 +126,8 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// Lets `read` fill empty lines. A strict reader does so once more if the texts prove decimal commas.
+    /// Calls `read` to fill a new writer. In strict mode, calls it a second time if the text cells turn out
+    /// to use decimal commas.
     pub(super) fn read(
         keys: &TableKeys,
         tolerance: Tolerance,
@@ -137,7 +142,7 @@ impl Lines {
         }
     }
 
-    /// Bytes of the text so far, but for its last rows.
+    /// Returns the number of bytes written so far, not counting rows that are still buffered.
     pub(super) fn bytes(&self) -> u64 {
         self.writer.get_ref().len() as u64
     }
@@ -162,7 +167,7 @@ impl Lines {
         }
     }
 
-    /// A text, with a decimal point if it is a number.
+    /// Converts a text cell, rewriting a decimal comma as a point if the cell is a number.
     fn typed(&mut self, text: &str) -> String {
         let Some(bare) = cell::bare(text).filter(|_| !cell::is_date(text)) else { return text.to_owned() };
         self.has_commas |= cell::mark(&bare.text) == Mark::Comma;
@@ -173,7 +178,7 @@ impl Lines {
         }
     }
 
-    /// Cells come row by row.
+    /// Adds a cell. Cells must arrive in row order.
     pub(super) fn put(&mut self, row: u32, column: u32, cell: &Data) {
         if row != self.row {
             self.end();
@@ -192,7 +197,8 @@ impl Lines {
         }
     }
 
-    /// Whether the sheet has too many columns, and not just a cell somewhere far to the right.
+    /// Returns whether the sheet really has too many columns, and not just a few stray cells far to the
+    /// right.
     fn is_too_wide(&self) -> bool {
         self.wide > STRAYS
     }
@@ -207,7 +213,7 @@ impl Lines {
             let values = self.cells.iter().filter(|cell| !cell.is_empty()).count();
             if values > 1 {
                 self.filled += 1;
-                // A header has few gaps, and is far wider than a title above it.
+                // A header has few empty cells and is much wider than a title above it.
                 if 2 * values > self.cells.len() && (2 * self.width..=COLUMNS_MAX).contains(&self.cells.len())
                 {
                     self.width = self.cells.len();

@@ -1,23 +1,24 @@
-//! Reads single cells: a number in the writing of some country, a gap, an answer, a date.
+//! Parses single cells: numbers in regional notations, missing values, booleans and dates.
 
 use std::borrow::Cow;
 
-/// Evidence for the decimal mark.
+/// The evidence that one number gives about the table's decimal mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mark {
-    /// Says nothing: `12`.
+    /// No evidence, as in `12`.
     None,
-    /// `0.5`, `1,234.5`.
+    /// A decimal point, as in `0.5` or `1,234.5`.
     Point,
-    /// `0,5`, `1.234,5`.
+    /// A decimal comma, as in `0,5` or `1.234,5`.
     Comma,
-    /// `1.234`: a fraction, or 1234.
+    /// An ambiguous point: `1.234` is either a fraction or 1234.
     EitherPoint,
-    /// `1,234`.
+    /// An ambiguous comma: `1,234` is either a fraction or 1234.
     EitherComma,
 }
 
-/// A cell without what surrounds its digits, and that: `12 %`, `€ 5`, `(3)`, `−4`.
+/// A numeric cell split into its signed digits and its unit. Handles forms such as `12 %`, `€ 5`, `(3)` and
+/// `−4`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Bare {
     pub(super) text: String,
@@ -33,7 +34,8 @@ pub(super) fn is_gap(cell: &str) -> bool {
     cell.len() <= 7 && GAPS.contains(&cell.to_ascii_lowercase().as_str())
 }
 
-/// Gaps where numbers are expected only: elsewhere they are words.
+/// Returns whether a cell is a missing value in a numeric column. This includes spellings that are ordinary
+/// values in other columns.
 pub(super) fn is_gap_among_numbers(cell: &str) -> bool {
     is_gap(cell) || cell.eq_ignore_ascii_case("none") || cell == "–" || cell == "—"
 }
@@ -93,7 +95,7 @@ fn grouped(whole: &str, group: char) -> bool {
     (1..=3).contains(&first.len()) && !first.starts_with('0') && parts.all(|part| part.len() == 3)
 }
 
-/// Evidence for the decimal mark in the digits of a number.
+/// Returns the evidence that a number's digits give about the decimal mark.
 pub(super) fn mark(text: &str) -> Mark {
     let text = text.trim_start_matches('-');
     let text = text.split(['e', 'E']).next().unwrap_or(text);
@@ -114,7 +116,7 @@ pub(super) fn mark(text: &str) -> Mark {
                 Mark::Comma
             }
         }
-        // Twice: it parts thousands, or it is no number at all.
+        // A repeated mark is a thousands separator, or else the text is not a number.
         (_, 0) => {
             if grouped(text, '.') {
                 Mark::Comma
@@ -134,7 +136,7 @@ pub(super) fn mark(text: &str) -> Mark {
     }
 }
 
-/// The number that digits mean with this decimal mark.
+/// Parses a number with the given decimal mark, allowing thousands separators.
 pub(super) fn number(text: &str, decimal: char) -> Option<f64> {
     let (digits, sign) = text.strip_prefix('-').map_or((text, 1.0), |rest| (rest, -1.0));
     let exponent = digits.find(['e', 'E']).unwrap_or(digits.len());
@@ -159,7 +161,7 @@ pub(super) fn number(text: &str, decimal: char) -> Option<f64> {
     format!("{whole}.{fraction}0{exponent}").parse().ok().filter(|x: &f64| x.is_finite()).map(|x| sign * x)
 }
 
-/// `Some(true)` for yes, in the words of common programs and languages.
+/// Parses yes or no as written by common software and in several languages.
 pub(super) fn yes(cell: &str) -> Option<bool> {
     const YES: [&str; 14] =
         ["true", "yes", "y", "t", "wahr", "ja", "j", "vrai", "oui", "verdadero", "sí", "si", "vero", "waar"];
@@ -170,7 +172,7 @@ pub(super) fn yes(cell: &str) -> Option<bool> {
     if among(&YES) { Some(true) } else { among(&NO).then_some(false) }
 }
 
-/// Whether a cell is a word that begins a row of totals or means below a table.
+/// Returns whether a cell is a word, such as "Total" or "Mean", that starts a summary row below a table.
 pub(super) fn is_total(cell: &str) -> bool {
     const WORDS: [&str; 14] = [
         "total",
@@ -191,7 +193,8 @@ pub(super) fn is_total(cell: &str) -> bool {
     WORDS.contains(&spec::schema::fold(cell).trim_end_matches(':'))
 }
 
-/// Puts an apostrophe (or one more) before a cell that a spreadsheet would run as a formula.
+/// Prefixes an apostrophe to a cell that a spreadsheet would run as a formula. A cell that is already escaped
+/// gets another one, so that the escaping is reversible.
 pub fn guard(cell: &str) -> Cow<'_, str> {
     let plain = |c: char| c.is_ascii_digit() || ".,eE+-".contains(c);
     let harmless = || {
@@ -201,7 +204,7 @@ pub fn guard(cell: &str) -> Cow<'_, str> {
     if runs(cell) && !harmless() { format!("'{cell}").into() } else { cell.into() }
 }
 
-/// Takes away what [`guard`] added.
+/// Removes the apostrophe that [`guard`] added.
 pub fn unguard(cell: &str) -> &str {
     cell.strip_prefix('\'').filter(|rest| runs(rest)).unwrap_or(cell)
 }
@@ -210,7 +213,7 @@ fn runs(cell: &str) -> bool {
     cell.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r', '＝', '＋', '－', '＠'])
 }
 
-/// A date or a time, in any order of day and month.
+/// Returns whether a cell looks like a date or time, with day and month in either order.
 pub(super) fn is_date(cell: &str) -> bool {
     const MONTHS: [&str; 16] = [
         "jan", "feb", "mar", "apr", "may", "mai", "jun", "jul", "aug", "sep", "oct", "okt", "nov", "dec",

@@ -1,4 +1,4 @@
-//! Judges the columns of a table over all rows: numbers, answers, categories, or nothing to learn from.
+//! Infers the type of each column from all its rows: numeric, boolean, categorical, or unusable as a feature.
 
 use super::{Refusal, Sheet, TableKeys, cell, dates, label, packed::word_of, rows::RawColumn};
 use crate::disclosure::{Histogram, disclosable_moments};
@@ -6,12 +6,12 @@ use rayon::prelude::*;
 use spec::schema::{ColumnFacts, Description, LEAST, Moments, ToldColumn, fold};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// More different words than this in one column are text, not categories.
+/// Maximum number of categories. A column with more distinct values is treated as free text.
 const CATEGORIES: usize = 100;
-/// Days from 2000 to 2050, as spreadsheets count them.
+/// The spreadsheet serial dates for the years 2000 to 2049.
 const DAYS: std::ops::Range<f64> = 36_526.0..54_789.0;
 
-/// Kind of a column's content.
+/// The inferred type of a column.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Kind {
     Number {
@@ -23,16 +23,17 @@ pub(super) enum Kind {
     Category {
         words: Vec<String>,
     },
-    /// Gaps only: another site may know more.
+    /// Every value is missing. Another site's data may still determine the type.
     Empty,
 }
 
-/// How cells become numbers: gaps NaN, yes 1, categories their place.
+/// Maps a column's cells to numbers: NaN for a missing value, 0 or 1 for a boolean, and the index for a
+/// category.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Meaning {
-    /// Value of each word; the first is a gap's.
+    /// The value of each interned word. Entry 0 is for empty cells.
     pub(super) words: Vec<f64>,
-    /// Value of each number that is a code; `None`: numbers mean themselves.
+    /// The value of each numeric category code, keyed by its bits. With `None`, numbers map to themselves.
     pub(super) codes: Option<BTreeMap<u64, f64>>,
 }
 
@@ -53,13 +54,13 @@ struct Column {
     meaning: Meaning,
 }
 
-/// A table of which the columns are known.
+/// A table with inferred column types.
 #[derive(Debug)]
 pub struct Judged<'a> {
     sheet: &'a Sheet,
     label: Column,
     columns: Vec<Column>,
-    /// Columns that are no inputs, and why.
+    /// The columns that are not used as inputs, each with the reason.
     pub(super) left_out: Vec<(String, &'static str)>,
 }
 
@@ -68,18 +69,19 @@ enum Found {
     Out(&'static str),
 }
 
-/// Different words of a column and how often they come.
+/// The distinct non-numeric values of a column, with their counts.
 struct Words<'a> {
     raw: &'a RawColumn,
-    /// Cells that are numbers.
+    /// Number of numeric cells.
     numbers: usize,
 }
 
 impl Sheet {
-    /// Judges each column.
+    /// Infers the type of each column and selects the label.
     ///
     /// # Errors
-    /// Which cell contradicts the others of its column, or which key decides.
+    /// Names the cell that is inconsistent with its column, or the configuration key that would resolve an
+    /// ambiguity.
     pub fn judge(&self, keys: &TableKeys) -> Result<Judged<'_>, Refusal> {
         let at = label::find(self, keys)?;
         let skipped = [("leave_out", &keys.leave_out), ("use", &keys.only)];
@@ -112,7 +114,7 @@ impl Sheet {
                 continue;
             }
             let Some(found) = found else {
-                left_out.push((name, "as told"));
+                left_out.push((name, "as configured"));
                 continue;
             };
             match found? {
@@ -135,7 +137,8 @@ impl Sheet {
 }
 
 impl Judged<'_> {
-    /// Inputs that may be a spreadsheet's dates, which it saves as days since 1900: whole numbers of this century alone.
+    /// Returns the input columns that may be spreadsheet dates saved as days since 1900. Such columns hold
+    /// only integers in the range `DAYS`.
     pub(super) fn possible_dates(&self) -> Vec<&str> {
         let is_day = |x: f64| x.is_nan() || x.fract() == 0.0 && DAYS.contains(&x);
         let holds_days = |column: &&Column| {
@@ -146,8 +149,8 @@ impl Judged<'_> {
         columns.map(|column| self.sheet.names()[column.at].as_str()).collect()
     }
 
-    /// Describes a table for use at its own site. The result lists every class and may reveal cells: other machines
-    /// get [`Source::tell`](crate::Source::tell).
+    /// Describes the table for local use. The result lists every class and may reveal cells, so use
+    /// [`Source::tell`](crate::Source::tell) for other machines.
     pub fn describe(&self, site: &str) -> Description {
         Description {
             site: site.to_owned(),
@@ -166,7 +169,7 @@ impl Judged<'_> {
         let told = match &column.kind {
             Kind::Number { unit } => ColumnFacts::Number { unit: unit.clone(), moments: moments() },
             Kind::YesNo { words } => {
-                // The sum is the number of those who say yes.
+                // The sum of a boolean column is its number of true values.
                 let mut moments = moments();
                 let yes = moments.mean_and_deviation().map_or(0.0, |(mean, _)| mean * moments.count as f64);
                 if yes.min(moments.count as f64 - yes).round() < LEAST as f64 {
@@ -238,14 +241,14 @@ impl Judged<'_> {
     }
 }
 
-/// A column that is being judged.
+/// The context for inferring one column's type.
 struct Judgement<'a> {
     sheet: &'a Sheet,
     at: usize,
     keys: &'a TableKeys,
-    /// Whether it is what is predicted.
+    /// Whether the column is the label.
     label: bool,
-    /// Whether its owner has asked for it by name.
+    /// Whether the data owner listed the column in `use`.
     wanted: bool,
 }
 
@@ -281,7 +284,7 @@ impl<'a> Judgement<'a> {
         Ok(self.as_answers(&words, &values).unwrap_or_else(|| self.as_category(&words, &values)))
     }
 
-    /// Numbers, if no cell is anything else.
+    /// Interprets the column as numeric, if every non-missing cell is a number.
     fn as_numbers(&self, words: &Words<'_>) -> Result<Option<Found>, Refusal> {
         let name = self.name();
         let number = NumberReader { decimal: self.sheet.decimal, gaps: &self.keys.gaps };
@@ -322,7 +325,7 @@ impl<'a> Judgement<'a> {
         Ok(None)
     }
 
-    /// A column of numbers: a quantity, codes of classes, or nothing to learn from.
+    /// Classifies a numeric column as continuous values, class codes, or unusable as a feature.
     fn quantity(&self, meaning: Meaning, unit: Option<String>) -> Result<Found, Refusal> {
         let values = || self.raw().cells.iter().map(|cell| meaning.of(cell));
         if self.label {
@@ -346,7 +349,7 @@ impl<'a> Judgement<'a> {
         Ok(Found::Kept(Kind::Number { unit }, meaning))
     }
 
-    /// Yes and no, in whatever language.
+    /// Interprets the column as boolean, if every value is a word for yes or no.
     fn as_answers(&self, words: &Words<'_>, values: &[(&'a str, usize)]) -> Option<Found> {
         let answers: BTreeSet<Option<bool>> = values.iter().map(|(word, _)| cell::yes(word)).collect();
         let short = values.iter().all(|(word, _)| word.len() == 1);
@@ -366,7 +369,8 @@ impl<'a> Judgement<'a> {
         Some(Found::Kept(Kind::YesNo { words }, Meaning { words: meaning, codes: None }))
     }
 
-    /// Categories: words that differ by case or blanks only are one. Codes may be mixed: `3`, `3a`.
+    /// Interprets the column as categorical. Values that differ only in case or whitespace are merged.
+    /// Numeric and text codes may be mixed, as in `3` and `3a`.
     fn as_category(&self, words: &Words<'_>, values: &[(&'a str, usize)]) -> Found {
         const TEXT: &str = "text or names, hardly two alike";
         if values.len() > 4 * CATEGORIES {
@@ -415,7 +419,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// Reads words as numbers: with thousands parted, with a unit, in brackets.
+/// Parses formatted numbers, such as those with thousands separators, a unit or accounting brackets.
 pub(super) struct NumberReader<'a> {
     pub(super) decimal: char,
     pub(super) gaps: &'a [String],
@@ -426,7 +430,7 @@ impl NumberReader<'_> {
         cell::is_gap_among_numbers(word) || self.gaps.iter().any(|gap| gap == word)
     }
 
-    /// The number and its unit.
+    /// Returns the number in `word` and its unit.
     pub(super) fn read(&self, word: &str) -> Option<(f64, String)> {
         if self.is_gap(word) || is_code(word) || cell::is_date(word) {
             return None;
@@ -441,12 +445,12 @@ impl NumberReader<'_> {
     }
 }
 
-/// Digits with a leading zero: a post code, a ward.
+/// Returns whether `word` is a digit string with a leading zero, such as a postcode or ward number.
 fn is_code(word: &str) -> bool {
     word.len() > 1 && word.starts_with('0') && word.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Row numbers, identifiers and dates that look like numbers.
+/// Detects row numbers, identifiers and dates stored as numbers. Returns the reason to leave the column out.
 fn no_information<I: Iterator<Item = f64>>(values: &dyn Fn() -> I, name: &str) -> Option<&'static str> {
     if name.is_empty() || name.starts_with("Unnamed:") {
         return Some("row numbers");
@@ -477,5 +481,5 @@ fn no_information<I: Iterator<Item = f64>>(values: &dyn Fn() -> I, name: &str) -
         || name.ends_with("Id")
         || name.ends_with("ID");
     let alike = || values().map(f64::to_bits).collect::<BTreeSet<u64>>().len() < count;
-    (named && !alike()).then_some("an identifier: no two alike")
+    (named && !alike()).then_some("an identifier: all values unique")
 }

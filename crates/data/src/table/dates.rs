@@ -1,31 +1,33 @@
-//! Dates as numbers, for a column that its owner wants as an input: days since 1970. The time of day does not count.
-//! A time with a zone has its day in UTC, which is all that Parquet keeps of it.
+//! Converts a date column to days since 1970, when the data owner selects it as an input.
 //!
-//! The month of 03/04/2024 follows from all cells of its column, or from the key `dates`.
+//! The time of day is ignored. A time with a zone uses its UTC date, because Parquet stores nothing else. The
+//! order of day and month in a date like 03/04/2024 is inferred from the whole column or set with the `dates`
+//! key.
 
 use super::{Refusal, Sheet, TableKeys, cell, columns::Meaning, packed::word_of};
 use serde::{Deserialize, Serialize};
 
-/// Unit of such a column in a schema, by which every site knows to read dates there.
+/// The unit of a date column in a schema. It tells every site to parse the column as dates.
 pub(super) const UNIT: &str = "days since 1970";
 
-/// Order in dates that end with their year.
+/// The order of day and month in dates that end with the year.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DateOrder {
-    /// 31/03/2024.
+    /// The day comes first, as in 31/03/2024.
     DayFirst,
-    /// 03/31/2024.
+    /// The month comes first, as in 03/31/2024.
     MonthFirst,
 }
 
-/// The days of a cell in both orders; `None` in one where there is no such day.
+/// Parses a date as day-first and as month-first, giving days since 1970. An entry is `None` if the date is
+/// invalid in that order.
 fn readings(cell: &str) -> [Option<i32>; 2] {
     let (date, time) = cell.split_once(['T', ' ']).unwrap_or((cell, ""));
     let parts: Vec<&str> = date.split(['-', '/', '.']).collect();
     let number = |part: &str| part.parse::<u16>().ok().map(i32::from);
     let of = |year: &str, month: &str, day: &str| {
-        // Of two digits nobody knows the century, nor whether they are the year.
+        // A two-digit year is rejected, because both its century and its position are ambiguous.
         let year = number(year).filter(|_| year.len() == 4)?;
         Some(days_of(year, number(month)?, number(day)?)? + days_to_utc(time).unwrap_or(0))
     };
@@ -36,7 +38,8 @@ fn readings(cell: &str) -> [Option<i32>; 2] {
     }
 }
 
-/// Days by which the date is later in UTC than at a time like `23:30:00-05:00`; `None` for a time without a zone.
+/// Returns the number of days to add to a local date to get the UTC date, for a time like `23:30:00-05:00`.
+/// Returns `None` if the time has no zone.
 fn days_to_utc(time: &str) -> Option<i32> {
     let (clock, zone) = time.split_at(time.rfind(['+', '-'])?);
     let number = |digits: &str| digits.parse::<u8>().ok().map(i32::from);
@@ -50,11 +53,11 @@ fn days_to_utc(time: &str) -> Option<i32> {
     let digits = zone[1..].replace(':', "");
     let offset = 60 * number(digits.get(..2)?)? + digits.get(2..4).map_or(Some(0), number)?;
     let offset = if zone.starts_with('+') { offset } else { -offset };
-    // No zone lies beyond these; `14:00-16:00` is a span of time.
+    // No time zone lies outside this range. `14:00-16:00` is a time span.
     (-12 * 60..=14 * 60).contains(&offset).then(|| (minutes - offset).div_euclid(24 * 60))
 }
 
-/// Days from 1970-01-01 to a day of the Gregorian calendar, if there is such a day.
+/// Returns the number of days from 1970-01-01 to a Gregorian date, or `None` if the date is invalid.
 fn days_of(year: i32, month: i32, day: i32) -> Option<i32> {
     let leap_years = |before: i32| (before - 1) / 4 - (before - 1) / 100 + (before - 1) / 400;
     let february = 28 + leap_years(year + 1) - leap_years(year);
@@ -86,7 +89,7 @@ pub(super) fn days(sheet: &Sheet, at: usize, keys: &TableKeys) -> Result<Meaning
             number.map_or_else(|| "a number".to_owned(), |number| format!("`{}`", raw.words[number - 1]));
         Refusal::new(key, format!("{place}: {cell} {problem}")).at(format!("{place}: the cell {problem}"))
     };
-    let no_date = "is no date like 2024-03-31 in the order of the others: correct it or name it in `gaps`";
+    let no_date = "is not a date like 2024-03-31 in the order of the others: correct it or name it in `gaps`";
     if raw.numbers() > 0 {
         return Err(refuse("gaps", None, no_date));
     }
@@ -98,7 +101,7 @@ pub(super) fn days(sheet: &Sheet, at: usize, keys: &TableKeys) -> Result<Meaning
         .collect();
     let misfits = |order: usize| dates.iter().filter(|(_, days)| days[order].is_none()).count();
     let unclear = dates.iter().find(|(_, [day_first, month_first])| day_first != month_first);
-    // Between points the day comes first, unless the owner says otherwise.
+    // Dates written with dots are day-first, unless `dates` is set.
     let has_points = dates
         .iter()
         .all(|(number, _)| raw.words[number - 1].split(' ').take(1).any(|date| date.contains('.')));

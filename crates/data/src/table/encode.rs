@@ -32,7 +32,7 @@ struct BoundColumn<'a> {
     name: &'a str,
     kind: &'a ColumnKind,
     index: usize,
-    /// Index of each value of a category, by its folded spelling.
+    /// The index of each category value, keyed by its normalised spelling.
     values: BTreeMap<String, f64>,
 }
 
@@ -71,7 +71,7 @@ impl<'a> Encoder<'a> {
         })
     }
 
-    /// Writes a record's inputs into `inputs`, which holds zeros, and returns its label.
+    /// Writes a record's features into `inputs`, which must be zeroed, and returns its label.
     pub(super) fn encode(&self, record: &Record<'_>, inputs: &mut [f32]) -> Result<u32, Fault<'a>> {
         if record.exceeds(self.width) {
             return Err(Fault { column: "", problem: "more cells than the header" });
@@ -111,12 +111,14 @@ impl<'a> CellReader<'a> {
         Ok(Self { keys, decimal, prefers_point: table.is_typed || table.separator == b',' })
     }
 
-    /// The text by which a cell is compared with category values: `1.0` and `1` are the same code.
+    /// Returns the text used to match a cell against category values, so that `1.0` and `1` are the same
+    /// code.
     pub(super) fn category_text<'b>(&self, cell: &'b str) -> Cow<'b, str> {
         self.plain(cell).map_or(cell.into(), |number| number.to_string().into())
     }
 
-    /// The standardised number, 0 or 1, or the index of a category's value. `None` is a missing value.
+    /// Converts a cell to its standardised number, 0 or 1 for a boolean, or its category index. Returns
+    /// `None` for a missing value.
     fn value(&self, column: &BoundColumn<'_>, cell: &str) -> Result<Option<f32>, &'static str> {
         let is_missing = || cell::is_gap(cell) || self.keys.gaps.iter().any(|gap| gap == cell);
         match column.kind {
@@ -135,7 +137,7 @@ impl<'a> CellReader<'a> {
                     unit => self.number(cell, unit)?,
                 };
                 let scaled = number.map(|x| ((x - mean) / if *std > 0.0 { *std } else { 1.0 }) as f32);
-                // The norm of a gradient needs the square.
+                // The square must be finite too, because the gradient norm uses it.
                 if scaled.is_none_or(|x| (x * x).is_finite()) { Ok(scaled) } else { Err("too large") }
             }
         }

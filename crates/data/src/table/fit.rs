@@ -1,5 +1,5 @@
-//! The cells of a table as the inputs and classes of a run's schema: columns by name, classes by value, numbers on the
-//! run's scale.
+//! Converts a table to the inputs and labels of a run's schema. Columns are matched by name and classes by
+//! value, and numbers are standardised with the schema's statistics.
 
 use super::{
     Refusal, Sheet, TableKeys, cell,
@@ -12,12 +12,12 @@ use rayon::prelude::*;
 use spec::schema::{Column, ColumnKind, LEAST, Moments, Quantity, TableSchema, fold};
 use std::collections::BTreeMap;
 
-/// Rows whose inputs are written at a time: they stay in a processor's cache.
+/// Number of rows converted per block, chosen to fit in the CPU cache.
 const BLOCK: usize = 4 << 10;
-/// Rows whose cells are given back at a time.
+/// Number of rows converted before their cells are freed.
 const AT_ONCE: usize = 1 << 18;
 
-/// How a model takes a table.
+/// The mapping from a table's columns to a model's inputs and label.
 #[derive(Debug)]
 pub(super) struct Fitted<'a> {
     columns: Vec<ColumnSource<'a>>,
@@ -25,23 +25,23 @@ pub(super) struct Fitted<'a> {
     scale: Option<Quantity>,
     /// Length of a model's input.
     dimension: usize,
-    /// Cells of the schema's columns that are empty.
+    /// Number of missing values in the schema's columns.
     pub(super) gaps: usize,
-    /// Cells per column with a value that the schema does not list, which count as empty.
+    /// For each column, the number of cells whose category is not in the schema. They are treated as missing.
     pub(super) unknown: BTreeMap<String, usize>,
 }
 
-/// Source of a column's values, how its cells are read, and where they go.
+/// Connects a table column to the model inputs that it fills.
 #[derive(Debug)]
 struct ColumnSource<'a> {
     at: usize,
     meaning: Meaning,
     kind: &'a ColumnKind,
-    /// Place of its first input among those of a row.
+    /// Offset of the column's first input within a row.
     first: usize,
 }
 
-/// Fits a table to a schema; `labelled`: with what is predicted, which must be there then.
+/// Matches a table to a schema. If `labelled` is set, the label column is required too.
 pub(super) fn fit<'a>(
     sheet: &Sheet,
     schema: &'a TableSchema,
@@ -74,7 +74,8 @@ pub(super) fn fit<'a>(
 }
 
 impl Fitted<'_> {
-    /// The class of each row, or the number as [`quantity`] has it, if it is known; empty if nobody asked.
+    /// Iterates over each row's label, which is a class index or a target encoded by [`quantity`]. A missing
+    /// label is `None`. The iterator is empty if the table was matched without labels.
     pub(super) fn labels(&self, sheet: &Sheet) -> impl Iterator<Item = Option<u32>> {
         let cells = self.label.iter().flat_map(move |label| {
             sheet.column(label.at).cells.iter().map(move |cell| label.meaning.of(cell))
@@ -85,7 +86,7 @@ impl Fitted<'_> {
         })
     }
 
-    /// Exact sums of each input column that holds numbers, in their order.
+    /// Returns the exact sums of each numeric input column, in schema order.
     pub(super) fn moments(&self, sheet: &Sheet) -> Vec<Moments> {
         let numbers =
             self.columns.par_iter().filter(|column| matches!(column.kind, ColumnKind::Number { .. }));
@@ -96,18 +97,19 @@ impl Fitted<'_> {
         numbers.map(sum).collect()
     }
 
-    /// Inputs of some rows, given in ascending order.
+    /// Returns the inputs of `rows`, which must be in ascending order.
     pub(super) fn values(&self, sheet: &Sheet, rows: &[u32]) -> Vec<f32> {
         let mut values = vec![0.0; rows.len() * self.dimension];
         self.write(sheet, rows, &mut values);
         values
     }
 
-    /// Inputs of several choices of rows, in room that the table's cells leave: there are none of them afterwards.
+    /// Returns the inputs of each row selection. The sheet's cells are freed along the way to limit peak
+    /// memory, which leaves it empty.
     pub(super) fn into_values<const N: usize>(self, sheet: &mut Sheet, rows: [&[u32]; N]) -> [Vec<f32>; N] {
         let mut values = rows.map(|rows| vec![0.0; rows.len() * self.dimension]);
         let mut ends = rows.map(<[u32]>::len);
-        // Memory that was taken last is given back first.
+        // Work backwards, so that the most recently allocated memory is freed first.
         for first in (0..sheet.len()).step_by(AT_ONCE).rev() {
             for ((rows, end), values) in rows.iter().zip(&mut ends).zip(&mut values) {
                 let start = rows[..*end].partition_point(|row| (*row as usize) < first);
@@ -120,7 +122,7 @@ impl Fitted<'_> {
         values
     }
 
-    /// Writes the inputs of some rows into room that holds zeros.
+    /// Writes the inputs of `rows` into `values`, which must be zeroed.
     fn write(&self, sheet: &Sheet, rows: &[u32], values: &mut [f32]) {
         let blocks = values.par_chunks_mut(BLOCK * self.dimension).zip(rows.par_chunks(BLOCK));
         blocks.for_each(|(values, rows)| {
@@ -138,7 +140,7 @@ impl Fitted<'_> {
 }
 
 impl ColumnSource<'_> {
-    /// Writes inputs, which are 0 so far, each at the beginning of its place.
+    /// Writes each cell's inputs at the start of its zeroed slice.
     fn write<'b>(&self, cells: impl Iterator<Item = (&'b mut [f32], f64)>) {
         let values = cells.map(|(place, cell)| (place, self.meaning.of(cell)));
         match self.kind {
@@ -157,12 +159,12 @@ impl ColumnSource<'_> {
         }
     }
 
-    /// Numbers of cells that are empty, and of those whose value the schema does not list.
+    /// Counts the missing values and the values that the schema does not list.
     fn losses(&self, sheet: &Sheet) -> (usize, usize) {
         let raw = sheet.column(self.at);
         let words = self.meaning.words.iter().copied().zip(raw.counts.iter().copied());
         let numbers = raw.cells.iter().filter(|cell| !cell.is_nan()).map(|cell| (self.meaning.of(cell), 1));
-        // Numbers that mean themselves are neither.
+        // A plain number is never missing or unknown, so only category codes need checking.
         let numbers = numbers.take(if self.meaning.codes.is_some() { raw.numbers() } else { 0 });
         let is_category = matches!(self.kind, ColumnKind::Category { .. });
         words.chain(numbers).fold((0, 0), |(empty, strange), (x, cells)| {
@@ -172,10 +174,11 @@ impl ColumnSource<'_> {
     }
 }
 
-/// The value of a category that the schema does not list.
+/// Marker for a category value that the schema does not list.
 const UNKNOWN: f64 = -1.0;
 
-/// The index of each value of a category by its folded spelling. A label also has the owner's names for its classes.
+/// Maps the normalised spelling of each category value to its index. For the label, the owner's `classes`
+/// aliases are included.
 pub(super) fn category_indices(
     values: &[String],
     keys: &TableKeys,
@@ -214,7 +217,7 @@ impl Fitter<'_> {
         cell::is_gap(word) || self.keys.gaps.iter().any(|gap| gap == word)
     }
 
-    /// Refuses a word, wherever it stands.
+    /// Returns an error for `word` that gives the position of its first occurrence.
     fn refuse<T>(&self, at: usize, word: &str, expected: &str) -> Result<T, Refusal> {
         let words = &self.sheet.column(at).words;
         let place = self.sheet.place(at, |cell| {
@@ -227,7 +230,7 @@ impl Fitter<'_> {
     fn numbers(&self, at: usize, unit: Option<&str>) -> Result<Meaning, Refusal> {
         let reader = NumberReader { decimal: self.sheet.decimal, gaps: &self.keys.gaps };
         let raw = self.sheet.column(at);
-        // Another site may have numbers where this one has written yes and no.
+        // This site may use yes and no where another site has numbers.
         let answers = raw.numbers() == 0;
         let mut meaning = vec![f64::NAN; raw.words.len() + 1];
         let mut own = self.sheet.unit(at);
@@ -294,8 +297,10 @@ impl Fitter<'_> {
         }
     }
 
-    /// Other machines learn the name of an unknown class only if it has several rows, and never its line: the line and
-    /// the list of known classes together would reveal a cell.
+    /// Builds the error for a class that is not in the schema.
+    ///
+    /// Other machines learn the class name only if it occurs in several rows. They never learn its line,
+    /// which together with the known classes would reveal a cell.
     fn unknown_class(&self, at: usize, row: usize, values: &[String]) -> Refusal {
         let class = self.sheet.shown(at, row).unwrap_or_default();
         let cells = &self.sheet.column(at).cells;

@@ -8,14 +8,14 @@ use spec::schema::{Column, fold_name};
 pub(super) struct Header<'a>(pub(super) &'a [String]);
 
 impl Header<'_> {
-    /// Index of the column with this name. An exact match is preferred to another spelling.
+    /// Finds the column with this name. An exact match is preferred to one after normalisation.
     pub(super) fn find(self, name: &str) -> Option<usize> {
         let folded = fold_name(name);
         let same = |other: &String| !other.is_empty() && fold_name(other) == folded;
         self.0.iter().position(|other| other == name).or_else(|| self.0.iter().position(same))
     }
 
-    /// Index of the column that the configuration key `key` names.
+    /// Finds the column `name`, which the configuration key `key` refers to, or returns an error.
     pub(super) fn require(self, key: &'static str, name: &str) -> Result<usize, Refusal> {
         self.find(name).ok_or_else(|| {
             let text = format!("has no column `{name}`; it has {}", self.0.join(", "));
@@ -45,7 +45,7 @@ impl Header<'_> {
         Err(Refusal::new("columns", text).at(format!("the table {lacks}: rename a column or set `columns`")))
     }
 
-    /// Index of the label: the column that the owner has set, or else the schema's.
+    /// Finds the label column: the configured `label`, or else the schema's.
     pub(super) fn locate_label(self, label: &Column, keys: &TableKeys) -> Result<usize, Refusal> {
         match &keys.label {
             Some(name) => self.require("label", name),

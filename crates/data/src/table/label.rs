@@ -1,15 +1,15 @@
-//! Finds the column to predict, and whether its whole numbers are classes.
+//! Selects the label column, and decides whether an integer label means classification or regression.
 
 use super::{Predicts, Refusal, Sheet, TableKeys, header::Header, packed::word_of};
 use std::collections::BTreeSet;
 
-/// Usual names of the column to predict; `y` only where it is the first or the last.
+/// Conventional names of the label column. `y` counts only as the first or last column.
 pub(super) const NAMES: [&str; 8] =
     ["label", "labels", "class", "target", "diagnosis", "outcome", "species", "y"];
-/// Most different whole numbers that are looked at.
+/// Maximum number of distinct integers in a class label. With more, the label is a regression target.
 const MOST: usize = 1_000;
 
-/// The column to predict.
+/// Returns the index of the label column, as configured or guessed.
 pub(super) fn find(sheet: &Sheet, keys: &TableKeys) -> Result<usize, Refusal> {
     if let Some(told) = &keys.label {
         return sheet.require("label", told);
@@ -22,7 +22,7 @@ pub(super) fn find(sheet: &Sheet, keys: &TableKeys) -> Result<usize, Refusal> {
     guess(sheet.header(), keys, values)
 }
 
-/// The default column to predict, for a reader that must not look at the rows.
+/// Guesses the label column from the header alone, for a reader that must not inspect the rows.
 pub(super) fn find_in_header(header: Header<'_>, keys: &TableKeys) -> Result<usize, Refusal> {
     guess(header, keys, |_| 2)
 }
@@ -43,7 +43,8 @@ fn guess(header: Header<'_>, keys: &TableKeys, values: impl Fn(&usize) -> usize)
     };
     let mut named: Vec<&usize> = used.iter().filter(fits).collect();
     if named.len() > 1 {
-        // A site may have one class only, but not where another column is called like a label, too.
+        // A site's label may have a single class. But if several columns have label names, prefer those that
+        // vary.
         named.retain(|at| values(at) > 1 && !keys.leaves_out(&names[**at]));
     }
     let label = match named[..] {
@@ -51,8 +52,7 @@ fn guess(header: Header<'_>, keys: &TableKeys, values: impl Fn(&usize) -> usize)
         [only] => *only,
         _ => {
             let names: Vec<&str> = named.iter().map(|at| names[**at].as_str()).collect();
-            let said =
-                format!("several columns could be what is predicted: {}; set `label`", names.join(", "));
+            let said = format!("several columns could be the label: {}; set `label`", names.join(", "));
             return Err(Refusal::new("label", said));
         }
     };
@@ -64,7 +64,7 @@ fn guess(header: Header<'_>, keys: &TableKeys, values: impl Fn(&usize) -> usize)
     Ok(label)
 }
 
-/// The classes of a label of whole numbers; none if it is a quantity.
+/// Returns the classes of a numeric label, or `None` if it is a regression target.
 pub(super) fn classes(
     values: impl Iterator<Item = f64>,
     name: &str,

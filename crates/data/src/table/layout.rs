@@ -1,7 +1,7 @@
-//! Finds the table in the text: what parts its cells, what stands above it, whether it has a header.
+//! Detects the layout of delimited text: the separator, any title lines above the table, and the header.
 //!
-//! Decided by the first rows alone, by what is least surprising: rows of one width, and cells that no other separator
-//! would cut.
+//! Only the first rows are inspected. The best separator gives rows of equal width, and cells that contain no
+//! other separator.
 
 use super::{Refusal, TableKeys, cell};
 use spec::schema::COLUMNS_MAX;
@@ -9,42 +9,43 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const SEPARATORS: [(u8, &str); 5] =
     [(b',', "commas"), (b';', "semicolons"), (b'\t', "tabs"), (b'|', "bars"), (b' ', "spaces")];
-/// Length of the beginning that is looked at before the whole is read, bytes.
+/// Number of leading bytes inspected to detect the layout.
 const HEAD: usize = 256 << 10;
-/// Length of the beginning for tables of thousands of columns, whose first rows are longer than [`HEAD`].
+/// Number of leading bytes inspected for very wide tables, whose first rows do not fit in [`HEAD`].
 const LONG_HEAD: usize = 4 << 20;
-/// Rows that are looked at.
+/// Maximum number of rows inspected.
 const ROWS: usize = 400;
 
-/// The form of a table.
+/// The detected layout of a table.
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     pub(super) separator: u8,
-    /// Records (without blank ones) above the header or the first row.
+    /// Number of non-blank records above the header, or above the first row if there is no header.
     pub(super) above: usize,
     pub(super) header: bool,
     /// Whether the row below the header holds units.
     pub(super) units: bool,
-    /// Cells in a row.
+    /// Number of cells in a row.
     pub(super) width: usize,
     pub(super) names: Vec<String>,
     pub(super) unit_of: Vec<String>,
 }
 
-/// One way to part the cells of the first rows.
+/// The first rows, split with one candidate separator.
 struct Parting {
     separator: u8,
     name: &'static str,
-    /// Share of rows of another width, and of cells that another separator would cut.
+    /// The fraction of rows with an unusual width, plus the fraction of cells that contain another separator
+    /// or a stray quote.
     badness: f64,
     width: usize,
     rows: Vec<Vec<String>>,
 }
 
-/// The first rows without what stands above the table.
+/// The first rows of the table, without any title lines.
 struct Body<'a> {
     rows: &'a [Vec<String>],
-    /// Cells that stand between quotes.
+    /// The cell texts that appear between quotes.
     quoted: &'a BTreeSet<&'a str>,
     width: usize,
 }
@@ -62,14 +63,14 @@ fn filled(row: &[String]) -> usize {
     row.iter().filter(|cell| !cell.is_empty()).count()
 }
 
-/// The most common number, and how often it comes.
+/// Returns the most common value and its frequency.
 fn most_common(counts: impl Iterator<Item = usize>) -> (usize, usize) {
     let mut tally = BTreeMap::new();
     counts.for_each(|count| *tally.entry(count).or_insert(0) += 1);
     tally.into_iter().max_by_key(|&(width, times)| (times, width)).unwrap_or((0, 0))
 }
 
-/// The beginning of the text, up to the end of a line.
+/// Returns the prefix of `text` used for detection, cut at a line end.
 fn head(text: &str) -> &str {
     let cut = |at: usize| {
         let mut end = text.len().min(at);
@@ -86,7 +87,7 @@ fn head(text: &str) -> &str {
     if short.len() < text.len() && short.lines().take(20).count() < 20 { cut(LONG_HEAD) } else { short }
 }
 
-/// Finds the table.
+/// Detects the layout from the start of `text`.
 pub(super) fn find(text: &str, separator: Option<u8>, keys: &TableKeys) -> Result<Layout, Refusal> {
     let head = head(text);
     let quoted: BTreeSet<&str> = head.split('"').collect();
@@ -99,7 +100,7 @@ pub(super) fn find(text: &str, separator: Option<u8>, keys: &TableKeys) -> Resul
     let Some(best) = partings.first() else {
         return Err(Refusal::new(
             "separator",
-            "has one column only; expected columns parted by commas, semicolons or tabs",
+            "has one column only; expected columns separated by commas, semicolons or tabs",
         ));
     };
     if best.width > COLUMNS_MAX {
@@ -109,11 +110,11 @@ pub(super) fn find(text: &str, separator: Option<u8>, keys: &TableKeys) -> Resul
         && next.badness - best.badness < 0.02
         && best.separator != b'\t'
     {
-        let said = format!("can be read as parted by {} or by {}: set `separator`", best.name, next.name);
+        let said = format!("can be read as separated by {} or by {}: set `separator`", best.name, next.name);
         return Err(Refusal::new("separator", said));
     }
     if best.badness > 0.35 {
-        let said = format!("rows have different numbers of cells, read as parted by {}", best.name);
+        let said = format!("rows have different numbers of cells, read as separated by {}", best.name);
         return Err(Refusal::new("separator", said));
     }
     let (typical, _) = most_common(best.rows.iter().map(|row| filled(row)));
@@ -130,7 +131,7 @@ pub(super) fn find(text: &str, separator: Option<u8>, keys: &TableKeys) -> Resul
     Ok(Layout { separator: best.separator, above, header, units, width: body.width, names, unit_of })
 }
 
-/// The first rows, parted by one separator; nothing if that gives one column.
+/// Splits the first rows with `separator` and scores the result. Returns `None` if there is only one column.
 fn part(head: &str, quoted: &BTreeSet<&str>, separator: u8, name: &'static str) -> Option<Parting> {
     let records = reader(head.as_bytes(), separator).into_records().map_while(Result::ok);
     let rows = records.map(|record| record.iter().map(|cell| cell.trim().to_owned()).collect::<Vec<_>>());
@@ -154,23 +155,23 @@ fn part(head: &str, quoted: &BTreeSet<&str>, separator: u8, name: &'static str) 
 }
 
 impl Body<'_> {
-    /// Cells of a column below the first row that hold something.
+    /// Iterates over a column's non-missing cells below the first row.
     fn column(&self, at: usize) -> impl Iterator<Item = &String> {
         self.rows[1..].iter().filter_map(move |row| row.get(at)).filter(|cell| !cell::is_gap(cell))
     }
 
-    /// The first row as names, in the columns that they belong to.
+    /// Returns the first row as column names, aligned with the data columns.
     fn first(&self) -> Result<Vec<String>, Refusal> {
         let mut first = self.rows[0].clone();
-        // numpy's comment sign.
+        // NumPy starts its header line with a comment sign.
         if let Some(rest) = first[0].strip_prefix('#') {
             first[0] = String::from(rest.trim());
             if first[0].is_empty() && first.len() == self.width + 1 {
                 first.remove(0);
             }
         }
-        // R's write.table names the columns, but not that of the row names. Without quotes `1,5,0` below `crp,ill` is
-        // a decimal comma.
+        // R's `write.table` has no header cell for the row names. But an unquoted `1,5,0` below `crp,ill`
+        // indicates a decimal comma instead.
         if first.len() + 1 == self.width {
             let is_name = |cell: &String| !is_number(cell) || self.quoted.contains(cell.as_str());
             if !self.rows[1..].iter().filter_map(|row| row.first()).all(is_name) {
@@ -186,7 +187,8 @@ impl Body<'_> {
         Ok(first)
     }
 
-    /// Whether the first row names the columns, and their names or numbers.
+    /// Returns whether the first row is a header, and the column names. Without a header, the names are the
+    /// column indices.
     fn header(&self, told: Option<bool>) -> Result<(bool, Vec<String>), Refusal> {
         let first = self.first()?;
         let header = match told {
@@ -211,7 +213,8 @@ impl Body<'_> {
         }
     }
 
-    /// A word above numbers is a name; a number above numbers, or a word that its column repeats, is none.
+    /// Guesses whether the first row is a header. Text above a numeric column suggests that it is. A number
+    /// above numbers, or a word that recurs in its column, suggests that it is not.
     fn is_header(&self, first: &[String]) -> Result<bool, Refusal> {
         let typed = |cell: &str| is_number(cell) || cell::is_date(cell);
         let mut for_it = 0;
@@ -237,11 +240,11 @@ impl Body<'_> {
         match (for_it, against) {
             (_, 0) => Ok(true),
             (0, _) if !(years && against > 1) => Ok(false),
-            _ => Err(Refusal::new("header", "the first line is half names, half values: set `header`")),
+            _ => Err(Refusal::new("header", "the first line has both names and values: set `header`")),
         }
     }
 
-    /// Whether the second row holds no number where all others do.
+    /// Returns whether the second row holds units: it has no numbers, although the later rows do.
     fn has_units(&self) -> bool {
         let (Some(second), true) = (self.rows.get(1), self.rows.len() > 3) else { return false };
         let numeric = |at: usize| {
@@ -256,7 +259,7 @@ impl Body<'_> {
     }
 }
 
-/// Refusal of a table with more columns than are read.
+/// Returns the error for a table with too many columns.
 pub(super) fn too_wide(columns: usize) -> Refusal {
     Refusal::new("size", format!("has {columns} columns, at most {COLUMNS_MAX} are read"))
 }

@@ -1,4 +1,5 @@
-//! Tables in a folder: those of a data set's splits, as Hugging Face and competitions publish them, or one for each client.
+//! Finds the tables in a folder. They are either the splits of one data set, as published on Hugging Face or
+//! by competitions, or one table per client.
 
 use super::TableSource;
 use crate::{DataError, Split, folder};
@@ -7,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Endings of files that are tables, in a folder of them.
+/// Extensions of the files in a folder that are treated as tables.
 pub(crate) const ENDINGS: [&str; 9] = ["csv", "tsv", "gz", "xlsx", "xls", "xlsb", "ods", "tab", "parquet"];
 
 /// The files of one table.
@@ -15,11 +16,11 @@ pub(crate) const ENDINGS: [&str; 9] = ["csv", "tsv", "gz", "xlsx", "xls", "xlsb"
 pub(super) struct TableFiles {
     /// The file, or a pattern for its shards, for messages.
     pub(super) path: PathBuf,
-    /// Name of the table among others.
+    /// The name of the table's client or split.
     pub(super) name: String,
     /// One file, or the shards of a Parquet table.
     pub(super) files: Vec<PathBuf>,
-    /// Remarks for the owner.
+    /// Notes for the data owner.
     pub(super) notes: Vec<String>,
 }
 
@@ -45,14 +46,14 @@ pub(super) fn locate(
     Ok(files.into_iter().map(table).collect())
 }
 
-/// Finds a split in a folder whose tables are all called like splits; `None` for any other path.
+/// Finds one split in a folder whose tables are all named after splits. Returns `None` for any other path.
 fn locate_split(
     source: &TableSource,
     folder: &Path,
     held_out: bool,
 ) -> Result<Option<TableFiles>, DataError> {
     let tables = if folder.is_dir() { files(folder)? } else { Vec::new() };
-    // Without `test`, a table that is meant to be held out would be passed over.
+    // If `test` is not configured, a held-out table in the folder would be silently ignored.
     let splits =
         SplitTables::of(&tables).filter(|splits| source.test.is_some() || splits.find(Split::Test).is_none());
     let split = if held_out { Split::Test } else { Split::Train };
@@ -72,7 +73,8 @@ fn locate_split(
     Ok(Some(TableFiles { path, name: name.to_owned(), files: files.to_vec(), notes }))
 }
 
-/// Files of a folder that are tables by their ending. Parquet files beside others are copies of them.
+/// Lists the table files in a folder. Parquet files are ignored if there are other tables, because they are
+/// assumed to be copies.
 pub(crate) fn files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     let is_table = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
@@ -84,23 +86,24 @@ pub(crate) fn files(folder: &Path) -> Result<Vec<PathBuf>, DataError> {
     Ok(if others.is_empty() { parquet } else { others })
 }
 
-/// Tells whether a file is called like one in Parquet.
+/// Returns whether a path has the extension `.parquet`.
 pub(crate) fn is_parquet(path: &Path) -> bool {
     path.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("parquet"))
 }
 
-/// Name of a file without its ending.
+/// Returns a file's name without its extension.
 pub(crate) fn stem(path: &Path) -> String {
     path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Name of a file as that of a split: `Train.csv.gz` and `train-00000-of-00002.parquet` are called `train`.
+/// Returns the split that a file name refers to. Both `Train.csv.gz` and `train-00000-of-00002.parquet` give
+/// `train`.
 fn split_name(path: &Path) -> String {
     let name = stem(Path::new(&stem(path))).to_lowercase();
     shard_of(path).and(name.split('-').next()).unwrap_or(&name).to_owned()
 }
 
-/// Number of a file that is called like a shard, and that of all shards of its split.
+/// Parses the shard index and shard count from a name like `train-00000-of-00002`.
 fn shard_of(path: &Path) -> Option<(usize, usize)> {
     match stem(Path::new(&stem(path))).split('-').collect::<Vec<_>>()[..] {
         [_, number, "of", all, ..] => number.parse().ok().zip(all.parse().ok()),
@@ -108,10 +111,10 @@ fn shard_of(path: &Path) -> Option<(usize, usize)> {
     }
 }
 
-/// Counts the shards of a split that are not among its files.
+/// Counts the shards of a split that are missing from `files`.
 ///
 /// # Errors
-/// Fails if the files are not of one division, so that rows would be read twice.
+/// Fails if the files come from different shardings, because rows would then be read twice.
 fn missing_shards(files: &[PathBuf]) -> Result<usize, DataError> {
     let all = files.first().and_then(|first| shard_of(first)).map_or(1, |(_, all)| all);
     let mut numbers = BTreeSet::new();
@@ -125,11 +128,12 @@ fn missing_shards(files: &[PathBuf]) -> Result<usize, DataError> {
     Ok(all.saturating_sub(files.len()))
 }
 
-/// Tables or folders of which each is called like a split.
+/// Tables or folders grouped by the split that they are named after.
 pub(crate) struct SplitTables(BTreeMap<String, Vec<PathBuf>>);
 
 impl SplitTables {
-    /// Groups them by their split; `None` unless they are such, and only Parquet files share a split.
+    /// Groups paths by split. Returns `None` if a path is not named after a split, or if a split has several
+    /// files that are not all Parquet.
     pub(crate) fn of(parts: &[PathBuf]) -> Option<Self> {
         let mut splits = BTreeMap::<String, Vec<PathBuf>>::new();
         for part in parts {
@@ -140,19 +144,21 @@ impl SplitTables {
         splits.iter().all(|(name, parts)| is_split(name) && is_one(parts)).then_some(Self(splits))
     }
 
-    /// Name and parts of a split; of several that are held out the first in [`folder::HELD_OUT`].
+    /// Returns the name and files of a split. Of several held-out splits, the first in [`folder::HELD_OUT`]
+    /// is used.
     pub(crate) fn find(&self, split: Split) -> Option<(&'static str, &[PathBuf])> {
         let names: &[&'static str] = if split == Split::Train { &["train"] } else { &folder::HELD_OUT };
         names.iter().find_map(|name| Some((*name, self.0.get(*name)?.as_slice())))
     }
 
-    /// Names of the splits that [`Self::find`] never gives.
+    /// Returns the names of the held-out splits that [`Self::find`] ignores.
     fn unused(&self) -> Vec<&'static str> {
         folder::HELD_OUT.into_iter().filter(|name| self.0.contains_key(*name)).skip(1).collect()
     }
 }
 
-/// Tables of a folder with the name of their client: one for each, or a folder of them for each.
+/// Lists a folder's tables with their client names. Each client has either one table or a subfolder of
+/// tables.
 fn clients(folder: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
     let here = files(folder)?;
     refuse_divided(folder, &here)?;
@@ -170,14 +176,15 @@ fn clients(folder: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
     Ok(all)
 }
 
-/// Refuses `train` beside a held-out table or folder where each is a client's: both would be trained on.
+/// Rejects `train` next to a held-out table or folder where clients are expected, because both would be used
+/// for training.
 fn refuse_divided(folder: &Path, parts: &[PathBuf]) -> Result<(), DataError> {
     let names: Vec<String> = parts.iter().map(|part| split_name(part)).collect();
     let held_out = names.iter().find(|name| folder::HELD_OUT.contains(&name.as_str()));
     let (Some(held_out), true) = (held_out, names.iter().any(|name| name == "train")) else {
         return Ok(());
     };
-    let problem = format!("`train` and `{held_out}` where the tables of clients are");
+    let problem = format!("found `train` and `{held_out}` among the clients' tables");
     let expected = "no other table beside those of the splits (a worker's file names their folder as `path` and as \
                     `test`), or of several clients only `train/CLIENT.csv` and `test/CLIENT.csv`";
     Err(DataError::malformed(folder, problem, expected))

@@ -1,4 +1,4 @@
-//! Tables as a data set: one file, or a folder with a table for each client.
+//! Loads one table, or a folder with one table per client, as a data set.
 
 use super::{
     Judged, Refusal, Sheet, TableKeys, TableSource, access,
@@ -21,16 +21,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Rows for each one that is held out, where no file is.
+/// Without a test file, one in this many rows is held out.
 const HELD_OUT: usize = 10;
-/// Names that the line on what was read shows of a longer list.
+/// Maximum number of column or class names listed in the summary.
 const SHOWN: usize = 5;
 
 /// One of the tables of a source.
 #[derive(Debug)]
 struct Table {
     path: PathBuf,
-    /// Name of the table among others.
+    /// The name of the table's client or split.
     name: String,
     sheet: Sheet,
 }
@@ -47,30 +47,30 @@ impl Table {
     }
 }
 
-/// The tables of a source, read and not yet fitted to a schema.
+/// The parsed tables of a source, before they are mapped to a schema.
 #[derive(Debug)]
 pub(crate) struct Tables<'a> {
     source: &'a TableSource,
     all: Vec<Table>,
-    /// Whether they are held out as a whole.
+    /// Whether these are the test tables, all of whose rows are held out.
     held_out: bool,
 }
 
-/// Descriptions of a source's tables, with remarks for their owner.
+/// Descriptions of a source's tables, with notes for the data owner.
 #[derive(Debug, Clone)]
 pub struct Described {
     /// Descriptions, one for each table.
     pub sites: Vec<Description>,
-    /// Remarks for the owner on how the tables were read.
+    /// Notes for the data owner on how the tables were read.
     pub notes: Vec<String>,
 }
 
-/// Choice of rows.
+/// The rows of a table that go into a data set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rows {
     /// Rows of a split.
     Of(Split),
-    /// All, for a table on which nothing was trained.
+    /// All rows, for a table that is not split.
     All,
 }
 
@@ -85,25 +85,25 @@ impl Rows {
     }
 }
 
-/// The columns of a schema of tables.
+/// Returns the table schema inside `schema`, or an error if it describes images or text.
 pub(super) fn columns(schema: &Schema) -> Result<&TableSchema, DataError> {
     match schema.content() {
         Content::Table(table) => Ok(table),
         Content::Images(_) | Content::Text(_) => Err(DataError::Config {
             key: "schema",
-            value: "that of images or text".into(),
-            expected: "one of a table".into(),
+            value: "for images or text".into(),
+            expected: "a table schema".into(),
         }),
     }
 }
 
 impl<'a> Tables<'a> {
-    /// Reads what is trained on.
+    /// Reads the training tables.
     pub(crate) fn open(source: &'a TableSource) -> Result<Self, DataError> {
         Self::read(source, &source.path, false)
     }
 
-    /// Reads the table that is held out, if there is one of its own.
+    /// Reads the test tables, if the source has any.
     pub(crate) fn open_held_out(source: &'a TableSource) -> Result<Option<Self>, DataError> {
         source.test.as_ref().map(|path| Self::read(source, path, true)).transpose()
     }
@@ -126,7 +126,7 @@ impl<'a> Tables<'a> {
         self.all.iter().map(disclose).collect()
     }
 
-    /// Finds the kinds of a table's columns, with remarks for its owner.
+    /// Infers a table's column types. Also returns notes for the data owner.
     fn judge<'t>(&self, table: &'t Table) -> Result<(Judged<'t>, Vec<String>), DataError> {
         let judged = table.sheet.judge(self.keys()).map_err(DataError::table(&table.path))?;
         let mut notes = Vec::new();
@@ -138,7 +138,7 @@ impl<'a> Tables<'a> {
         let dates = judged.possible_dates();
         if !dates.is_empty() {
             notes.push(format!(
-                "{}warning: {} may be a spreadsheet's dates: `leave_out` takes them away",
+                "{}warning: {} may be a spreadsheet's dates: exclude them with `leave_out`",
                 self.prefix(table),
                 dates.join(", ")
             ));
@@ -146,7 +146,7 @@ impl<'a> Tables<'a> {
         Ok((judged, notes))
     }
 
-    /// The schema that follows from these tables alone, for use at this site, and what their owner should know of it.
+    /// Derives a schema from these tables alone, for local use, with notes for the data owner.
     pub(crate) fn agree(&self) -> Result<Agreed, DataError> {
         let mut sites = Vec::new();
         let mut notes = Vec::new();
@@ -166,7 +166,7 @@ impl<'a> Tables<'a> {
         self.all.iter().map(|table| (table.path.as_path(), &table.sheet))
     }
 
-    /// The owner's decisions about them.
+    /// Returns the configured read options.
     pub(super) fn keys(&self) -> &TableKeys {
         &self.source.keys
     }
@@ -178,19 +178,19 @@ impl<'a> Tables<'a> {
         if self.held_out { Ok(()) } else { access::check_left_out_exist(sheet.header(), keys) }
     }
 
-    /// Tells the tables of a folder apart.
+    /// Returns the prefix that identifies a table in notes. It is empty if there is only one table.
     fn prefix(&self, table: &Table) -> String {
         if self.all.len() > 1 { format!("{}: ", table.name) } else { String::new() }
     }
 
-    /// The rows that are wanted, as [`Self::into_datasets`] gives them.
+    /// Like [`Self::into_datasets`], for a single row selection.
     pub(crate) fn into_dataset(self, schema: &Schema, rows: Rows) -> Result<Dataset, DataError> {
         let [dataset] = self.into_datasets(schema, [rows])?;
         Ok(dataset)
     }
 
-    /// The rows of each choice, as the schema has them, in the room that the tables leave. Rows without a class are left
-    /// out.
+    /// Builds one data set per row selection, encoded as the schema specifies. Rows without a label are
+    /// skipped. The tables' memory is freed during the conversion.
     pub(crate) fn into_datasets<const N: usize>(
         self,
         schema: &Schema,
@@ -218,7 +218,7 @@ impl<'a> Tables<'a> {
     }
 }
 
-/// Notes for the owner on what the `disclosed` description lacks.
+/// Returns notes for the data owner on what was withheld from the `disclosed` description.
 fn withheld(exact: &Description, disclosed: &Description) -> impl Iterator<Item = String> + use<> {
     let without_sums =
         disclosed.columns.iter().chain([&disclosed.label]).filter(
@@ -227,7 +227,7 @@ fn withheld(exact: &Description, disclosed: &Description) -> impl Iterator<Item 
     let names: Vec<String> = without_sums.map(|column| column.name.escape_debug().to_string()).collect();
     let sums = (!names.is_empty()).then(|| {
         format!(
-            "no sums are reported of {}: fewer than {LEAST} values differ from the most common one, or one outlier \
+            "no sums are reported for {}: fewer than {LEAST} values differ from the most common one, or one outlier \
              dominates them",
             names.join(", ")
         )
@@ -241,7 +241,7 @@ fn withheld(exact: &Description, disclosed: &Description) -> impl Iterator<Item 
     sums.into_iter().chain(classes)
 }
 
-/// Adds the rows of a table to each choice; `natural`: with the client that each belongs to.
+/// Appends a table's rows to each selection in `all`. If `natural` is set, also records each row's client.
 fn add<const N: usize>(
     part: Table,
     schema: &TableSchema,
@@ -302,7 +302,7 @@ pub(super) struct SelectedRows {
     pub(super) labels: Vec<u32>,
     pub(super) clients: Vec<u32>,
     names: Vec<String>,
-    /// Number of each client by its name.
+    /// The index of each client, by name.
     index: BTreeMap<String, u32>,
 }
 
@@ -315,7 +315,7 @@ impl SelectedRows {
         Self { rows, values, labels, clients, names, index: BTreeMap::new() }
     }
 
-    /// Makes a data set of the rows; `has_clients` keeps the natural client of each.
+    /// Builds a data set from the rows. If `has_clients` is set, it records each row's natural client.
     pub(super) fn into_dataset(self, schema: &Schema, has_clients: bool) -> Dataset {
         let dimension = schema.inputs();
         let dataset = Dataset::with_blanks(DatasetParts {
@@ -329,7 +329,7 @@ impl SelectedRows {
         dataset.read_by(Some(schema.clone()))
     }
 
-    /// The number of a client.
+    /// Returns the index of a client, adding the client if it is new.
     pub(super) fn client(&mut self, name: &str) -> u32 {
         if let Some(known) = self.index.get(name) {
             return *known;
@@ -340,7 +340,7 @@ impl SelectedRows {
         number
     }
 
-    /// Adds the clients of some rows, which a column names.
+    /// Records the client of each of `rows`, taking its name from `column`.
     fn add_clients(&mut self, sheet: &Sheet, column: usize, rows: &[u32]) {
         let mut cells = Vec::with_capacity(sheet.len());
         sheet.column(column).cells.append_to(&mut cells, 0..sheet.len());
@@ -354,11 +354,11 @@ impl SelectedRows {
     }
 }
 
-/// Facts about the rows that were read, for their owner.
+/// Statistics on the rows that were read, for the data owner.
 #[derive(Default)]
 pub(super) struct LoadReport {
     pub(super) rows: usize,
-    /// Rows of each class; none if nobody looked for them.
+    /// Number of rows per class. Empty if no class labels were read.
     pub(super) classes: BTreeMap<u32, usize>,
     pub(super) without_label: usize,
     pub(super) gaps: usize,
@@ -371,7 +371,7 @@ fn count(number: usize, one: &str, many: &str) -> String {
 }
 
 impl LoadReport {
-    /// One line for the owner.
+    /// Formats the report as a one-line summary.
     pub(super) fn line(&self, schema: &TableSchema) -> String {
         let short = |all: Vec<String>| {
             let more = if all.len() > SHOWN { ", …" } else { "" };
@@ -395,7 +395,7 @@ impl LoadReport {
         }
         if let Some(Quantity { mean, std, unit }) = schema.quantity() {
             let unit = unit.map_or_else(String::new, |unit| format!(" {unit}"));
-            // Not this file's own, which a reader would take it for.
+            // Say that these statistics are the run's, or a reader would assume they describe this file.
             let _ =
                 write!(text, ": a number, scaled by the run's mean {mean:.4}{unit} and deviation {std:.4}");
         }
@@ -407,10 +407,13 @@ impl LoadReport {
             add(format!("{} without a {what} left out", count(self.without_label, "row", "rows")));
         }
         if self.gaps > 0 {
-            add(count(self.gaps, "gap", "gaps"));
+            add(count(self.gaps, "missing value", "missing values"));
         }
         for (column, cells) in &self.unknown {
-            add(format!("{cells} cells of {column} hold no value of the schema and count as gaps"));
+            add(format!(
+                "{} of {column} not in the schema, treated as missing",
+                count(*cells, "value", "values")
+            ));
         }
         self.notes.iter().for_each(|note| add(note.clone()));
         text

@@ -1,14 +1,15 @@
-//! Recognises the table that a model was trained on: its own means and deviations are the scale in the model's schema.
+//! Detects whether a table is the one that a model was trained on, by comparing its means and standard
+//! deviations with those in the model's schema.
 //!
-//! They follow from exact sums over all rows, so that no other table has them by chance.
+//! The statistics come from exact sums over all rows, so another table will not match by chance.
 
 use super::{Tables, fit::fit, load::columns};
 use crate::DataError;
 use spec::schema::{ColumnKind, LEAST, Moments, Schema};
 
 impl Tables<'_> {
-    /// Whether the scale of a schema was measured on exactly these tables. Those without a number cannot be told from
-    /// others, nor can one of several sites' tables.
+    /// Returns whether the schema's scaling was measured on exactly these tables. Returns `false` for tables
+    /// without numeric columns, and for one site's part of a federation's data.
     pub(crate) fn gave_scale_of(&self, schema: &Schema) -> Result<bool, DataError> {
         let schema = columns(schema)?;
         let scales = schema.columns.iter().filter_map(|column| match &column.kind {
@@ -21,7 +22,7 @@ impl Tables<'_> {
             let here = fit(sheet, schema, self.keys(), false).map_err(DataError::table(path))?.moments(sheet);
             sums.iter_mut().zip(&here).for_each(|(sum, more)| sum.merge(more));
         }
-        // No sum is told of fewer.
+        // A schema has no measured statistics for a column with fewer than `LEAST` values.
         let mut told = sums.iter().zip(scales).filter(|(sum, _)| sum.count >= LEAST).peekable();
         let is_own = |(sum, scale): (&Moments, (f64, f64))| {
             let own = sum.mean_and_deviation();
@@ -31,7 +32,7 @@ impl Tables<'_> {
     }
 }
 
-/// Whether two numbers differ by no more than writing one of them down and reading it.
+/// Returns whether two numbers are equal up to the rounding of a text round trip.
 fn is_same(a: f64, b: f64) -> bool {
     (a - b).abs() <= 1e-12 * a.abs()
 }

@@ -1,40 +1,45 @@
-//! Cells of a column in blocks of rows, each as small as its content allows, and as long as its form lasts: the system
-//! takes back what long ones no longer need.
+//! Compact storage for the cells of a column.
 //!
-//! Most numbers of a table have few digits: a block of them is whole numbers over one power of ten, two or four bytes
-//! each. Their quotient is, to the last bit, the number that reading the digits gave.
+//! Cells are stored in blocks, each with the smallest encoding that fits. Consecutive blocks with the same
+//! encoding are merged, because the operating system reclaims memory when a large allocation shrinks.
+//!
+//! Most numbers in a table have few digits, so a block stores them as 2- or 4-byte integers scaled by one
+//! power of ten. Dividing by that power gives exactly the `f64` that parsing the text gave.
+//!
+//! A non-numeric cell, or "word", is interned and represented as a NaN whose payload is the word's id.
 
 use std::ops::Range;
 
-/// The bits of a gap; the number of a word is added to them.
+/// The NaN bit pattern of an empty cell. A word's id is stored in its low bits.
 const WORDS: u64 = 0x7ff8_0000_0000_0000;
-/// A cell that holds nothing.
+/// An empty cell.
 pub(super) const GAP: f64 = f64::from_bits(WORDS);
-/// Powers of ten that are exact, and by which whole numbers are divided.
+/// Powers of ten that an `f64` represents exactly, used to scale stored integers.
 pub(super) const TENS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
-/// Cells that are unpacked at a time: they stay in a processor's cache.
+/// Number of cells decoded at a time, chosen to fit in the CPU cache.
 const UNPACKED: usize = 4 << 10;
-/// Bytes of a block from which on it gets room of its own from the system, which takes back what is not needed.
+/// Block size in bytes above which a block gets its own memory mapping, so that shrinking it returns memory
+/// to the system.
 const LONG: usize = 512 << 10;
-/// Room that the allocator asks the system for, and that costs nothing until it is used.
+/// A reservation large enough that the allocator maps it directly, in bytes. Untouched pages cost nothing.
 const MAPPED: usize = 8 << 20;
-/// Least whole numbers of two bytes that stand for a gap and for words.
+/// Number of the lowest `i16` values that are reserved for empty cells and word ids.
 const SHORT_WORDS: i32 = 1 << 10;
-/// Least whole numbers of four bytes that stand for a gap and for words.
+/// Number of the lowest `i32` values that are reserved for empty cells and word ids.
 const LONG_WORDS: i32 = 1 << 24;
 
-/// The number of a cell's word, from 1; 0 for a gap, nothing for a number.
+/// Returns a cell's word id (from 1), 0 for an empty cell, or `None` for a number.
 pub(super) fn word_of(cell: f64) -> Option<usize> {
     cell.is_nan().then_some((cell.to_bits() & 0xffff_ffff) as usize)
 }
 
-/// The cell of a word by its number; 0 is a gap.
+/// Encodes a word id as a cell. Id 0 is an empty cell.
 pub(super) fn of_word(number: u32) -> f64 {
     f64::from_bits(WORDS | u64::from(number))
 }
 
-/// Cells of a column: numbers, and what [`word_of`] knows.
+/// The cells of a column. Each is a number or a word id (see [`word_of`]).
 #[derive(Debug, Default)]
 pub(super) struct Cells {
     blocks: Vec<Block>,
@@ -43,12 +48,12 @@ pub(super) struct Cells {
 
 #[derive(Debug)]
 struct Block {
-    /// Row of its first cell.
+    /// The row index of the block's first cell.
     first: usize,
     form: Form,
 }
 
-/// Cells of a block. The first value of a form with whole numbers is the number of their decimals.
+/// The encoded cells of a block. In the integer variants, the first field is the number of decimal places.
 #[derive(Debug)]
 enum Form {
     Short(u8, Vec<i16>),
@@ -56,7 +61,7 @@ enum Form {
     Wide(Vec<f64>),
 }
 
-/// A whole number of two bytes as one of four.
+/// Converts a 2-byte code to the equivalent 4-byte code.
 fn widened(code: i16) -> i32 {
     let word = i32::from(code) - i32::from(i16::MIN);
     if word < SHORT_WORDS { i32::MIN + word } else { i32::from(code) }
@@ -68,7 +73,8 @@ fn unpacked(code: i32, least: i32, words: i32, tens: f64) -> f64 {
 }
 
 impl Form {
-    /// Chooses the smallest form; `decimals`: most digits behind a decimal mark, more than 9 if that is not known.
+    /// Encodes cells as compactly as possible. `decimals` is their maximum number of decimal places, or above
+    /// 9 if unknown.
     fn of(cells: Vec<f64>, decimals: u8) -> Self {
         let Some(long) = Self::long(&cells, decimals) else { return Self::Wide(cells) };
         let is_short = |&code: &i32| {
@@ -85,7 +91,7 @@ impl Form {
         Self::Short(decimals, long.iter().map(short).collect())
     }
 
-    /// Whole numbers over a power of ten, if all cells are.
+    /// Encodes the cells as scaled 4-byte integers, if that is exact for all of them.
     fn long(cells: &[f64], decimals: u8) -> Option<Vec<i32>> {
         let tens = *TENS[..10].get(usize::from(decimals))?;
         let mut long = Vec::with_capacity(cells.len());
@@ -94,7 +100,7 @@ impl Form {
                 Some(word) if word < LONG_WORDS as usize => i32::MIN + word as i32,
                 Some(_) => return None,
                 None => {
-                    // The conversion cuts off, and ends at the largest number.
+                    // The cast truncates and saturates, so add 0.5 to round and verify the result.
                     let code = (cell * tens + f64::copysign(0.5, cell)) as i32;
                     let is_exact = f64::from(code) / tens == cell;
                     is_exact.then_some(code).filter(|code| *code >= i32::MIN + LONG_WORDS)?
@@ -113,7 +119,7 @@ impl Form {
         }
     }
 
-    /// Keeps the first cells, and gives back the memory of the others.
+    /// Keeps the first `len` cells and frees the rest.
     fn truncate(&mut self, len: usize) {
         fn cut<T>(cells: &mut Vec<T>, len: usize) {
             if len < cells.len() {
@@ -128,7 +134,7 @@ impl Form {
         }
     }
 
-    /// Takes the cells of the next block into this one, if they have room in its form; else gives them back.
+    /// Appends the next block if its encoding is compatible. Otherwise returns it.
     fn join(&mut self, next: Self) -> Option<Self> {
         fn add<T>(cells: &mut Vec<T>, next: impl ExactSizeIterator<Item = T>) {
             let is_full = cells.capacity() - cells.len() < next.len();
@@ -153,7 +159,7 @@ impl Form {
         None
     }
 
-    /// Appends a part of the block.
+    /// Decodes the cells in `part` and appends them to `out`.
     fn append_to(&self, out: &mut Vec<f64>, part: Range<usize>) {
         match self {
             Self::Short(decimals, cells) => {
@@ -177,7 +183,7 @@ impl Cells {
         self.len
     }
 
-    /// Adds a block; `decimals`: most digits that a number has behind its mark.
+    /// Appends cells. `decimals` is their maximum number of decimal places.
     pub(super) fn push(&mut self, cells: Vec<f64>, decimals: u8) {
         if !cells.is_empty() {
             let first = self.len;
@@ -191,7 +197,7 @@ impl Cells {
         }
     }
 
-    /// Keeps the first cells.
+    /// Keeps only the first `len` cells.
     pub(super) fn truncate(&mut self, len: usize) {
         self.blocks.retain_mut(|block| {
             block.form.truncate(len.saturating_sub(block.first));
@@ -200,7 +206,7 @@ impl Cells {
         self.len = self.len.min(len);
     }
 
-    /// Appends the cells of some rows.
+    /// Decodes the cells of `rows` and appends them to `out`.
     pub(super) fn append_to(&self, out: &mut Vec<f64>, rows: Range<usize>) {
         let from = self.blocks.partition_point(|block| block.first + block.form.len() <= rows.start);
         for block in self.blocks[from..].iter().take_while(|block| block.first < rows.end) {
@@ -226,10 +232,10 @@ impl Cells {
     }
 }
 
-/// Cells of a column, of which some are unpacked at a time.
+/// An iterator that decodes a column's cells in batches.
 pub(super) struct Iter<'a> {
     cells: &'a Cells,
-    /// First row that was not unpacked.
+    /// The first row that has not been decoded yet.
     next: usize,
     unpacked: Vec<f64>,
     at: usize,

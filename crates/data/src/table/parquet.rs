@@ -1,5 +1,5 @@
-//! A Parquet file of plain columns as the text that a reader of text then takes like any other, as `book` makes it of a
-//! sheet. Columns of lists, structures and intervals are not read.
+//! Converts a Parquet table to text for the text table reader, as `book` does for spreadsheets. List, struct
+//! and interval columns are skipped.
 
 use super::{
     Refusal, TableKeys,
@@ -24,24 +24,25 @@ use parquet::{
 use spec::schema::COLUMNS_MAX;
 use std::sync::Arc;
 
-/// Beginning of the name under which pandas saves the numbers of rows.
+/// Prefix of the column name under which pandas stores its row index.
 const INDEX: &str = "__index_level_";
 
-/// Content of the columns that are not read.
+/// The unsupported column types, for messages.
 const UNREAD: &str = "lists, structures or intervals";
-/// Most digits behind the point of a decimal, and most of its bytes; Arrow has 76 digits.
+/// Maximum scale and maximum byte length of a decimal. Arrow's decimals have at most 76 digits.
 const DIGITS_MAX: usize = 255;
 
-/// Tells whether these are the first bytes of a Parquet file; a text may begin with the same letters.
+/// Returns whether `bytes` start like a Parquet file. The fifth byte is checked too, because a text could
+/// start with `PAR1`.
 pub(super) fn is_parquet(bytes: &[u8]) -> bool {
     bytes.starts_with(b"PAR1\x15")
 }
 
-/// Files that hold the rows of one table, in their order.
+/// The Parquet files that make up one table, in order.
 #[derive(Default)]
 pub(super) struct TableShards {
     files: Vec<CheckedFile>,
-    /// Bytes of all files, and of their cells at least.
+    /// Total size of the files in bytes. `size` is a lower bound on their decoded size.
     packed: u64,
     size: u64,
 }
@@ -57,7 +58,7 @@ impl TableShards {
             return Err(too_wide(width));
         }
         if self.files.first().is_some_and(|first| !names(first).eq(names(&file))) {
-            return Err(Refusal::new("header", "has other columns than the first file of its split"));
+            return Err(Refusal::new("header", "has different columns from the first file of its split"));
         }
         let groups = file.metadata().row_groups().iter();
         let stored = groups.map(|group| group.total_byte_size().unsigned_abs()).fold(0, u64::saturating_add);
@@ -69,7 +70,7 @@ impl TableShards {
         Ok(())
     }
 
-    /// The names of the columns, and then the rows.
+    /// Converts the table to tab-separated text with a header line.
     pub(super) fn text(&self, keys: &TableKeys, tolerance: Tolerance) -> Result<String, Refusal> {
         let is_asked_for = |name: &&str| match &keys.label {
             Some(label) => label == name,
@@ -129,7 +130,7 @@ fn columns(file: &CheckedFile) -> &[TypePtr] {
     file.metadata().file_metadata().schema().get_fields()
 }
 
-/// Tells whether a column has at most one number, word or time a row.
+/// Returns whether a column has at most one scalar value per row.
 fn is_plain(column: &Type) -> bool {
     let info = column.get_basic_info();
     column.is_primitive()
@@ -137,12 +138,12 @@ fn is_plain(column: &Type) -> bool {
         && info.converted_type() != ConvertedType::INTERVAL
 }
 
-/// Columns that become text: the plain ones but for the numbers of rows.
+/// Iterates over the scalar columns, except pandas' row index.
 fn read_columns(file: &CheckedFile) -> impl Iterator<Item = &TypePtr> {
     columns(file).iter().filter(|column| is_plain(column) && !column.name().starts_with(INDEX))
 }
 
-/// A schema by which these columns alone are read.
+/// Builds a Parquet schema that selects only these columns.
 fn schema_of(columns: Vec<TypePtr>) -> Result<SchemaDescPtr, Refusal> {
     let root = Type::group_type_builder("schema").with_fields(columns).build().map_err(broken)?;
     Ok(Arc::new(SchemaDescriptor::new(Arc::new(root))))
@@ -154,7 +155,7 @@ fn names(file: &CheckedFile) -> impl Iterator<Item = &str> {
 
 fn broken(error: ParquetError) -> Refusal {
     let problem = if let ParquetError::General(problem) = error { problem } else { error.to_string() };
-    Refusal::new("damaged", format!("is no Parquet file that can be read: {problem}"))
+    Refusal::new("damaged", format!("is not a readable Parquet file: {problem}"))
 }
 
 fn check(packed: u64, size: u64) -> Result<(), Refusal> {
@@ -164,7 +165,7 @@ fn check(packed: u64, size: u64) -> Result<(), Refusal> {
     Err(Refusal::new("size", "becomes too large when unpacked: save the table as CSV"))
 }
 
-/// Refuses a decimal that would take long to spell out.
+/// Rejects a decimal so long that formatting it would be slow.
 fn check_digits(field: &Field) -> Result<(), Refusal> {
     match field {
         Field::Decimal(number) if number.data().len().max(number.scale() as usize) > DIGITS_MAX => {
@@ -183,16 +184,17 @@ fn cell(field: Field, column: &TypePtr) -> Data {
         Field::Str(text) => Data::String(text),
         Field::Bytes(bytes) => Data::String(text_of(bytes.data())),
         Field::Double(x) => Data::Float(x),
-        // By its shortest digits, which are those of the same table as text.
+        // Convert through the shortest decimal representation, so that the value matches the same table saved
+        // as text.
         Field::Float(x) => Data::Float(x.to_string().parse().unwrap_or(f64::NAN)),
         Field::Decimal(_) | Field::Float16(_) => Data::Float(field.to_string().parse().unwrap_or(f64::NAN)),
-        // The reader does not know the nanoseconds that pandas writes.
+        // The `parquet` row reader does not support the nanosecond timestamps that pandas writes.
         Field::Long(time) if has_nanoseconds(column) => cell(Field::TimestampMicros(time / 1_000), column),
         other => Data::DateTimeIso(other.to_string()),
     }
 }
 
-/// Text that a writer has stored as bytes; other bytes are told apart by a digest.
+/// Converts a binary value to text if it is UTF-8. Any other value is represented by its hash.
 fn text_of(bytes: &[u8]) -> String {
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control));
     text.map_or_else(|| format!("bytes-{}", &blake3::hash(bytes).to_hex()[..16]), str::to_owned)

@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Separators that are tried on the header. Of two that give as many columns, the later one wins.
+/// Candidate separators for the header. If two give the same number of columns, the later one wins.
 const SEPARATORS: [u8; 4] = *b",|;\t";
 
 /// A table as delimited text.
@@ -33,7 +33,7 @@ pub(super) struct RecordTable {
 /// The cells of one record.
 #[derive(Debug)]
 pub(super) struct Record<'a> {
-    /// Line in which the record starts, from 1.
+    /// The one-based line on which the record starts.
     pub(super) line: usize,
     pub(super) cells: Vec<Cow<'a, str>>,
     starts_with_quote: bool,

@@ -1,13 +1,14 @@
-//! Why a table or text is not read, in two texts: one for its owner, and one without any cell, for everybody else.
+//! The error for a rejected table or text. It has a detailed message for the data owner and one without cell
+//! values for other machines.
 
-/// Why a table or text is not read, and the key of its configuration that would decide it.
+/// The reason that a table or text was rejected, and the configuration key that could resolve it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// The key, or what the file is: `damaged`.
+    /// The relevant configuration key, or an error category such as `damaged`.
     pub key: &'static str,
-    /// Text for the owner of the file: may quote cells.
+    /// The message for the data owner. It may quote cells.
     pub text: String,
-    /// Place of the fault, without a cell.
+    /// A message that is safe to send to other machines, if there is a specific one.
     place: Option<String>,
 }
 
@@ -16,15 +17,15 @@ impl Refusal {
         Self { key, text: text.into(), place: None }
     }
 
-    /// Adds what may be told outside of the site: a line, the name of a column, what was expected.
+    /// Sets the message that may leave the site. It may give a line, a column name and what was expected.
     pub(super) fn at(self, place: impl Into<String>) -> Self {
         Self { place: Some(place.into()), ..self }
     }
 
-    /// Text that other machines may see.
+    /// Returns a message that is safe to send to other machines.
     pub fn without_cells(&self) -> String {
         self.place.clone().unwrap_or_else(|| {
-            format!("the file is not read as it is (`{}`); the log of its owner says why", self.key)
+            format!("the file was rejected (`{}`); see the data owner's log for the reason", self.key)
         })
     }
 }

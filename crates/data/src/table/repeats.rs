@@ -1,24 +1,26 @@
-//! Sheets of `OpenDocument` say how often a row or a cell is repeated, so that a few bytes can stand for any number of
-//! cells. A reader makes all of them, up to the last one with a value: they are counted before.
+//! Counts the cells of an `OpenDocument` spreadsheet before it is loaded.
+//!
+//! The format stores repeat counts for rows and cells, so a few bytes can encode any number of cells. The
+//! spreadsheet reader allocates all of them, up to the last one with a value.
 
 use std::io::{BufRead, Result};
 
-/// Cells of the sheet that is read.
+/// The dimensions of the current sheet so far.
 #[derive(Default)]
 struct Sheet {
-    /// Rows so far, and up to the last one with a value.
+    /// Number of rows so far. `filled_rows` counts only up to the last row with a value.
     rows: u64,
     filled_rows: u64,
-    /// Columns up to the last one with a value, in any row.
+    /// Number of columns up to the rightmost value in any row.
     filled_columns: u64,
-    /// How often the open row is there.
+    /// The repeat count of the current row.
     repeats: u64,
     columns: u64,
-    /// Whether the open row has a value.
+    /// Whether the current row has a value.
     is_filled: bool,
 }
 
-/// Number of cells that a reader makes of `content.xml`.
+/// Counts the cells that loading `content.xml` would allocate.
 pub(super) fn cells(mut content: impl BufRead) -> Result<u64> {
     let mut all = 0_u64;
     let mut sheet = Sheet::default();
@@ -39,7 +41,7 @@ pub(super) fn cells(mut content: impl BufRead) -> Result<u64> {
 }
 
 impl Sheet {
-    /// Follows a tag, without its brackets.
+    /// Updates the counts for one XML tag.
     fn follow(&mut self, tag: &[u8]) {
         if tag.starts_with(b"table:table-row") {
             (self.repeats, self.columns, self.is_filled) =
@@ -60,7 +62,7 @@ impl Sheet {
     }
 }
 
-/// An attribute that is a number; 1 if it is not there.
+/// Parses a numeric attribute of a tag, defaulting to 1.
 fn number(tag: &[u8], name: &[u8]) -> u64 {
     let value = memchr::memmem::find(tag, name).map(|at| &tag[at + name.len()..]);
     let digits = value.into_iter().flatten().skip_while(|byte| b"=\"' ".contains(byte));

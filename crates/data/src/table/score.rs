@@ -1,4 +1,4 @@
-//! New rows for a trained model: what it predicts comes back beside the file's own cells.
+//! Reads a table for inference, and writes it back with the predictions as extra columns.
 
 use super::{
     Sheet, TableKeys,
@@ -16,14 +16,14 @@ use crate::{
 use spec::schema::Schema;
 use std::{borrow::Cow, path::Path};
 
-/// A table whose rows are to be scored; nobody needs to know their classes.
+/// A table of rows to run inference on. It needs no label column.
 #[derive(Debug)]
 pub struct NewRows {
     sheet: Sheet,
     inputs: Dataset,
 }
 
-/// Prediction that is written beside the cells of a row.
+/// A prediction to write in an output cell.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Scored {
     /// The name of a class.
@@ -33,7 +33,7 @@ pub enum Scored {
 }
 
 impl Scored {
-    /// Text of the prediction with this decimal mark.
+    /// Formats the prediction with the given decimal mark.
     pub(crate) fn shown(&self, decimal: char) -> String {
         match self {
             Self::Class(name) => guard(name).into_owned(),
@@ -43,10 +43,10 @@ impl Scored {
 }
 
 impl NewRows {
-    /// Reads a table by the schema of a model.
+    /// Reads a table using a model's schema.
     ///
     /// # Errors
-    /// If it is no table, or lacks one of the model's columns.
+    /// If the file is not a table, or lacks one of the model's columns.
     pub fn read(path: &Path, keys: &TableKeys, schema: &Schema) -> Result<Self, DataError> {
         let sheet = Sheet::read(text::whole(path)?, keys).map_err(DataError::table(path))?;
         let table = columns(schema)?;
@@ -74,16 +74,17 @@ impl NewRows {
         Ok(Self { inputs: inputs.read_as(told.line(table)), sheet })
     }
 
-    /// The rows as the model takes them; their labels say nothing.
+    /// Returns the rows as model inputs. Their labels are placeholders.
     pub fn inputs(&self) -> &Dataset {
         &self.inputs
     }
 
-    /// The table as it was, with more columns: `names`, and `cells` for each row. Texts that a spreadsheet would run as
-    /// a formula stay text.
+    /// Writes the original table as CSV with extra columns. `names` are their headers, and `cells` returns
+    /// their values for a row. Text that a spreadsheet would run as a formula is escaped.
     pub fn with_columns(&self, names: &[String], cells: &dyn Fn(usize) -> Vec<Scored>) -> Vec<u8> {
         let layout = &self.sheet.layout;
-        // A workbook's sheet was made text with tabs, which few expect of a file that is called `.csv`.
+        // A workbook was converted to tab-separated text internally, but users expect commas in a `.csv`
+        // file.
         let separator = if self.sheet.is_book { b',' } else { layout.separator };
         let mut out = if self.sheet.marked { "\u{feff}".as_bytes().to_vec() } else { Vec::new() };
         {
@@ -109,19 +110,19 @@ impl NewRows {
         out
     }
 
-    /// The cells of a row as they stand in the text, whose `lines` begin there.
+    /// Returns the original cells of a row. `lines` holds the byte offset of each line.
     fn record(&self, row: usize, lines: &[usize]) -> csv::StringRecord {
         let text = self.sheet.text.as_bytes();
         let start = |row: usize| self.sheet.rows.lines.get(row).map(|line| lines[*line as usize - 1]);
         let bytes = &text[start(row).unwrap_or(text.len())..start(row + 1).unwrap_or(text.len())];
         let mut record = csv::StringRecord::new();
-        // The text was read by the same reader before.
+        // This cannot fail, because the same reader has already parsed the text.
         let read = layout::reader(bytes, self.sheet.layout.separator).read_record(&mut record);
         debug_assert!(read.is_ok_and(|found| found), "a row is one record");
         record
     }
 
-    /// The name, or with a number behind it if the table has such a column.
+    /// Returns `name`, with a numeric suffix if the table already has such a column.
     fn free_name(&self, name: &str) -> String {
         let taken = |name: &String| self.sheet.names().contains(name);
         let numbered = (2..).map(|number| format!("{name}_{number}"));

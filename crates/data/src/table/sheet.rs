@@ -1,4 +1,4 @@
-//! A table that was read, before anybody asks what its columns mean.
+//! A parsed table, before its column types are inferred.
 
 use super::{
     Refusal, TableKeys, book, cell,
@@ -14,27 +14,27 @@ use super::{
 use crate::{DataError, blank::Tolerance};
 use std::path::{Path, PathBuf};
 
-/// Most rows below a table that are totals or notes of two cells.
+/// Maximum number of trailing rows that are dropped as totals or notes.
 const FOOTER_MAX: usize = 20;
 
-/// Cells of a table by column, and what was assumed to read them.
+/// The cells of a table by column, with the layout and decimal mark used to parse them.
 #[derive(Debug)]
 pub struct Sheet {
-    /// The text of a table that was read as a whole; empty for a file that was read in parts.
+    /// The table's text if the file was read whole. Empty if it was streamed in chunks.
     pub(super) text: String,
     pub(super) layout: Layout,
     pub(super) rows: Rows,
     pub(super) decimal: char,
-    /// Marks the sheet of a workbook or a Parquet file, whose cells have types.
+    /// Whether the table comes from a workbook or Parquet file, whose cells are typed.
     pub(super) is_book: bool,
-    /// Whether the file began with a byte order mark, by which spreadsheets know the encoding.
+    /// Whether the file starts with a byte order mark, which spreadsheets use to detect the encoding.
     pub(super) marked: bool,
-    /// Remarks for the owner on how the table was read.
+    /// Notes for the data owner on how the table was read.
     pub(super) notes: Vec<String>,
 }
 
 impl Sheet {
-    /// Reads a file, of which only parts are in memory if it is text in UTF-8.
+    /// Reads a table file. UTF-8 text is streamed in chunks, and anything else is read whole.
     pub(crate) fn open(path: &Path, keys: &TableKeys) -> Result<Self, DataError> {
         if let Some(file) = TextFile::find(path, keys).map_err(DataError::read(path))?
             && let Some(sheet) = Self::of(&file, keys, false).map_err(DataError::table(path))?
@@ -44,7 +44,7 @@ impl Sheet {
         Self::read(text::whole(path)?, keys).map_err(DataError::table(path))
     }
 
-    /// Reads Parquet files as one table, which messages call `name`.
+    /// Reads Parquet shards as one table. `name` identifies it in errors.
     pub(super) fn open_shards(files: &[PathBuf], name: &Path, keys: &TableKeys) -> Result<Self, DataError> {
         let mut shards = TableShards::default();
         for path in files {
@@ -54,7 +54,7 @@ impl Sheet {
     }
 
     fn of_shards(shards: &TableShards, keys: &TableKeys) -> Result<Self, Refusal> {
-        // Parquet knows the names of its columns.
+        // Parquet files always have column names.
         let keys = &TableKeys { header: Some(true), ..keys.clone() };
         let text = shards.text(keys, Tolerance::Strict)?;
         let mut sheet = Self::of(&text.as_str(), keys, true)?.expect("text is UTF-8");
@@ -62,10 +62,10 @@ impl Sheet {
         Ok(Self { text, ..sheet })
     }
 
-    /// Reads the content of a file.
+    /// Parses a table from the contents of a file.
     ///
     /// # Errors
-    /// Why it is no table, or which key decides what is ambiguous.
+    /// If the file is not a table, or is ambiguous. The error names the key that would resolve an ambiguity.
     pub fn read(bytes: Vec<u8>, keys: &TableKeys) -> Result<Self, Refusal> {
         let bytes = text::unpack(bytes)?;
         if parquet::is_parquet(&bytes) {
@@ -89,7 +89,7 @@ impl Sheet {
         Ok(Self { text, marked, ..sheet })
     }
 
-    /// Reads a text; nothing if it is not UTF-8.
+    /// Parses delimited text. Returns `None` if it is not UTF-8.
     fn of(text: &dyn TextSource, keys: &TableKeys, is_book: bool) -> Result<Option<Self>, Refusal> {
         let separator = text::mark("separator", keys.separator, text::SEPARATORS)?;
         let told = text::mark("decimal", keys.decimal, text::DECIMALS)?;
@@ -100,11 +100,11 @@ impl Sheet {
         }
         let layout = layout::find(head, if is_book { Some(b'\t') } else { separator }, keys)?;
         let mut decimal = match told {
-            // The numbers of a workbook have no mark of their own.
+            // Workbook numbers were converted to text with a decimal point.
             _ if is_book => b'.',
             Some(told) => told,
             None if first.is_last => b'.',
-            // A guess that saves reading a long file twice.
+            // Guess the decimal mark from the first chunk, which usually avoids parsing a long file twice.
             None => {
                 let parts = TextParts::new(Box::new(&first.bytes[..]), Some(layout.separator));
                 let read = rows::read(parts, &layout, b'.');
@@ -136,13 +136,13 @@ impl Sheet {
         Ok(Some(sheet))
     }
 
-    /// Gives back the memory of all rows but the first, which are the only ones that are still read.
+    /// Frees all rows except the first `rows`, along with the line numbers.
     pub(super) fn release(&mut self, rows: usize) {
         self.rows.lines = Vec::new();
         self.rows.columns.iter_mut().for_each(|column| column.cells.truncate(rows));
     }
 
-    /// Tells whether a row at the end sums up the others, or is a note such as `Source:` with its text beside it.
+    /// Returns whether a trailing row is a totals row or a note such as `Source:` followed by text.
     fn is_footer(&self, row: usize) -> bool {
         let columns = &self.rows.columns;
         let filled = columns.iter().filter(|column| word_of(column.cells.at(row)) != Some(0)).take(3).count();
@@ -154,7 +154,7 @@ impl Sheet {
             .is_some_and(|word| cell::is_total(word) || word.ends_with(':') && filled < columns.len().min(3))
     }
 
-    /// Takes away the last rows where they are no examples.
+    /// Removes trailing totals and notes.
     fn drop_footer(&mut self) {
         let rows = (2..self.rows.len).rev().take(FOOTER_MAX);
         if let Some(first) = rows.take_while(|row| self.is_footer(*row)).last() {
@@ -196,23 +196,23 @@ impl Sheet {
         Header(self.names())
     }
 
-    /// The column of that name, however it is spelled.
+    /// Finds a column by name, ignoring differences in spelling such as case.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.header().find(name)
     }
 
-    /// The column of that name, which a key has asked for.
+    /// Finds the column that the configuration key `key` refers to, or returns an error.
     pub(super) fn require(&self, key: &'static str, name: &str) -> Result<usize, Refusal> {
         self.header().require(key, name)
     }
 
-    /// The unit below or behind a column's name.
+    /// Returns a column's unit from the units row below the header, if there is one.
     pub(super) fn unit(&self, at: usize) -> Option<String> {
         let unit = self.layout.unit_of.get(at)?.trim_matches(['(', ')', '[', ']']);
         (!cell::is_gap(unit)).then(|| unit.to_owned())
     }
 
-    /// The text of a cell, if it is no gap.
+    /// Returns the text of a cell, or `None` if it is empty.
     pub(super) fn shown(&self, column: usize, row: usize) -> Option<String> {
         let column = self.column(column);
         let cell = column.cells.at(row);
@@ -223,14 +223,15 @@ impl Sheet {
         }
     }
 
-    /// Place of a cell, in words that say nothing of its content.
+    /// Formats the line and column of the first cell that matches `is_there`, without revealing its content.
     pub(super) fn place(&self, column: usize, is_there: impl Fn(f64) -> bool) -> String {
         let row = self.column(column).cells.iter().position(is_there).unwrap_or(0);
         format!("line {}, column {}", self.rows.lines[row], self.names()[column])
     }
 }
 
-/// The decimal mark by all cells, or a message that names the two that contradict each other.
+/// Determines the decimal mark from the evidence of all cells. The error names the cells that are ambiguous
+/// or conflict.
 fn decide(evidence: &Evidence, layout: &Layout) -> Result<u8, Refusal> {
     let place = |clue: &Clue| format!("line {}, column {}", clue.line, layout.names[clue.column]);
     let shown = |clue: &Clue| format!("`{}` ({})", clue.cell, place(clue));

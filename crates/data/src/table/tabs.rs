@@ -1,24 +1,25 @@
-//! Tables that are called `.txt`, as spreadsheets save "Unicode text" and "text (tab delimited)".
+//! Detects tables in `.txt` files, as spreadsheets save them under "Unicode text" or "text (tab delimited)".
 //!
-//! Such a name promises a text, so it takes more than tabs: pairs of sentences have these as well, and perhaps a number in
-//! front.
+//! A `.txt` file is assumed to be prose, so tabs alone are not enough. Files of sentence pairs have tabs too,
+//! and sometimes a leading number.
 
 use super::{layout, text::decode};
 use std::{fs::File, io::Read, path::Path};
 
-/// Length of the beginning that decides, bytes.
+/// Number of leading bytes inspected.
 const HEAD: u64 = 64 << 10;
-/// Rows that a table has at least, its names among them.
+/// Minimum number of rows in a table, including the header.
 const ROWS: usize = 3;
-/// Columns of numbers that a table has at least.
+/// Minimum number of numeric columns in a table.
 const NUMBERS: usize = 2;
 
-/// Whether a file that is called a text is a table: all rows are equally long, and several columns hold numbers.
+/// Returns whether a `.txt` file is a table: all rows have the same width, and several columns are numeric.
 pub(crate) fn is_table(path: &Path) -> std::io::Result<bool> {
     let mut head = Vec::new();
     File::open(path)?.take(HEAD).read_to_end(&mut head)?;
     if head.len() as u64 == HEAD {
-        // The last line may be cut off, and with it a character. Those of UTF-16 take two bytes.
+        // Drop the last line, which may end in the middle of a character. For UTF-16, keep an even number of
+        // bytes.
         let end = memchr::memrchr(b'\n', &head).unwrap_or(0);
         let is_wide = head.starts_with(&[0xff, 0xfe]) || head.starts_with(&[0xfe, 0xff]);
         head.truncate(if is_wide { end & !1 } else { end });

@@ -1,7 +1,7 @@
-//! Turns the bytes of a file into text: compression and encoding.
+//! Decompresses a file and decodes its bytes to text.
 //!
-//! Text that is not UTF-8 is read as Windows-1252 only if every word of it can be Western European: a wrong
-//! code page gives wrong names of towns and classes without any error.
+//! Text that is not UTF-8 is read as Windows-1252 only if every word looks Western European. A wrong code
+//! page would silently corrupt category and class names.
 
 use super::{Refusal, TableKeys, book, parquet, parts};
 use crate::{DataError, unpack::Unpacked};
@@ -12,11 +12,11 @@ use std::{
     path::Path,
 };
 
-/// Most bytes that are read at once, of workbooks and of text that is not UTF-8.
+/// Maximum size in bytes of a file that must be read whole, such as a workbook or text that is not UTF-8.
 const LARGEST: u64 = 4 << 30;
 /// First bytes of a gzip file.
 const GZIP: [u8; 2] = [0x1f, 0x8b];
-/// Length of the beginning that tells what a file is, bytes.
+/// Number of leading bytes used to detect the file format.
 const HEAD: u64 = 256 << 10;
 
 /// Values that the key `separator` may have.
@@ -40,7 +40,7 @@ pub(super) fn encoding_named(name: &str) -> Result<&'static Encoding, Refusal> {
         .ok_or_else(|| Refusal::new("encoding", format!("`encoding = \"{name}\"` is not known")))
 }
 
-/// The file's content, unpacked if it is a gzip file.
+/// Decompresses gzip data. Other data is returned unchanged.
 pub(super) fn unpack(bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     if !bytes.starts_with(&GZIP) {
         return Ok(bytes);
@@ -55,14 +55,14 @@ pub(super) fn unpack(bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
 
 fn too_large() -> Refusal {
     let said = format!(
-        "is larger than {} GiB, which only text to train on may be, in UTF-8 and without `encoding`: save it so, or \
-         divide it",
+        "is larger than {} GiB, the limit except for UTF-8 training data without `encoding`: save it as UTF-8 text, or \
+         split it",
         LARGEST >> 30
     );
     Refusal::new("size", said)
 }
 
-/// The bytes of a file, unless it is too large to be read at once.
+/// Reads a whole file, unless it exceeds `LARGEST`.
 pub(crate) fn whole(path: &Path) -> Result<Vec<u8>, DataError> {
     let size = std::fs::metadata(path).map_err(DataError::read(path))?.len();
     if size > LARGEST {
@@ -71,7 +71,7 @@ pub(crate) fn whole(path: &Path) -> Result<Vec<u8>, DataError> {
     std::fs::read(path).map_err(DataError::read(path))
 }
 
-/// A file that can be read in parts: text in UTF-8, packed or not.
+/// A UTF-8 text file, optionally gzipped, that can be streamed in chunks.
 pub(super) struct TextFile<'a> {
     path: &'a Path,
     is_packed: bool,
@@ -80,7 +80,7 @@ pub(super) struct TextFile<'a> {
 }
 
 impl<'a> TextFile<'a> {
-    /// Looks at the beginning of a file; nothing if it has to be read at once.
+    /// Inspects the start of a file. Returns `None` if the file cannot be streamed and must be read whole.
     pub(super) fn find(path: &'a Path, keys: &TableKeys) -> io::Result<Option<Self>> {
         if keys.encoding.is_some() {
             return Ok(None);
@@ -90,7 +90,7 @@ impl<'a> TextFile<'a> {
         let mut file = Self { path, is_packed: start == GZIP, mark: 0 };
         let mut head = Vec::new();
         if file.reader()?.take(HEAD).read_to_end(&mut head).is_err() {
-            // Reading it again tells why.
+            // The caller then reads the whole file, which reports the error.
             return Ok(None);
         }
         let marked = Encoding::for_bom(&head);
@@ -128,7 +128,8 @@ pub(super) fn is_marked(bytes: &[u8]) -> bool {
     Encoding::for_bom(bytes).is_some()
 }
 
-/// Text and what was assumed of its encoding.
+/// Decodes text, detecting the encoding unless it is `named`. Also returns a note if the encoding was
+/// guessed.
 pub(crate) fn decode(bytes: Vec<u8>, named: Option<&str>) -> Result<(String, Option<String>), Refusal> {
     if bytes.starts_with(&[0xff, 0xfe, 0, 0]) || bytes.starts_with(&[0, 0, 0xfe, 0xff]) {
         return Err(Refusal::new("encoding", "is UTF-32; save it as UTF-8"));
@@ -149,7 +150,7 @@ pub(crate) fn decode(bytes: Vec<u8>, named: Option<&str>) -> Result<(String, Opt
         }
     }
     if head.contains(&0) {
-        return Err(Refusal::new("damaged", "holds bytes that no text has"));
+        return Err(Refusal::new("damaged", "contains null bytes, so it is not text"));
     }
     match String::from_utf8(bytes) {
         Ok(text) => Ok((text, None)),
@@ -166,9 +167,9 @@ fn all_of(
     if bad { Err(broken(name)) } else { Ok((text.into_owned(), None)) }
 }
 
-/// Text that is not UTF-8, if it can be Windows-1252.
+/// Decodes text that is not UTF-8 as Windows-1252, if that is plausible.
 fn guess(bytes: &[u8]) -> Result<(String, Option<String>), Refusal> {
-    // UTF-8 with a few damaged bytes is not another encoding.
+    // Mostly valid UTF-8 with a few corrupt bytes must not be mistaken for another encoding.
     let letters: usize =
         bytes.utf8_chunks().map(|chunk| chunk.valid().chars().filter(|c| !c.is_ascii()).count()).sum();
     let damaged = bytes.utf8_chunks().filter(|chunk| !chunk.invalid().is_empty()).count();
@@ -177,7 +178,7 @@ fn guess(bytes: &[u8]) -> Result<(String, Option<String>), Refusal> {
         return Err(Refusal::new(
             "encoding",
             format!(
-                "line {line} holds a byte that is not UTF-8, as the rest is: correct it, or set `encoding`"
+                "line {line} holds a byte that is not UTF-8, although the rest is: correct it, or set `encoding`"
             ),
         ));
     }
@@ -193,7 +194,8 @@ fn guess(bytes: &[u8]) -> Result<(String, Option<String>), Refusal> {
     Ok((text.into_owned(), Some(format!("not UTF-8, read as Windows-1252 (`{word}`)"))))
 }
 
-/// An encoding to propose for text that is not Western European: a Cyrillic one where it gives Cyrillic words.
+/// Suggests an encoding for text that is not Western European. Prefers a Cyrillic encoding if it yields
+/// plausible words.
 fn likely(bytes: &[u8]) -> &'static str {
     let cyrillic = |encoding: &'static Encoding| {
         let (text, _) = encoding.decode_without_bom_handling(bytes);
@@ -202,7 +204,7 @@ fn likely(bytes: &[u8]) -> &'static str {
         let mut small = 0;
         for word in text.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_ascii()) {
             let is_cyrillic = word.chars().all(|c| ('\u{400}'..'\u{460}').contains(&c));
-            // Another alphabet's letters would be capitals in the middle of a word.
+            // The wrong encoding would put capitals in the middle of words.
             let is_written =
                 word.chars().skip(1).all(char::is_lowercase) || word.chars().all(char::is_uppercase);
             words += 1;
@@ -223,7 +225,8 @@ fn broken(name: &str) -> Refusal {
     Refusal::new("encoding", format!("holds bytes that are not {name}; save it as UTF-8, or set `encoding`"))
 }
 
-/// The first word with a letter beyond ASCII if all such words can be Western European; else one that cannot.
+/// Checks that every non-ASCII word looks Western European. Returns the first such word, or as the error the
+/// first that does not.
 fn western(text: &str) -> Result<String, String> {
     const LETTERS: &str = "àáâäåæçèéêëìíîïñòóôöøœßùúûüÀÁÂÄÅÆÇÈÉÊËÌÍÎÏÑÒÓÔÖØŒÙÚÛÜ";
     const SIGNS: &str = "€£°µ²³·±×§«»„“”‘’–—…\u{a0}ºª";
@@ -233,7 +236,8 @@ fn western(text: &str) -> Result<String, String> {
         let chars: Vec<char> = word.chars().collect();
         let foreign = |c: &char| !c.is_ascii() && !LETTERS.contains(*c) && !SIGNS.contains(*c);
         let letter = |c: &char| !c.is_ascii() && LETTERS.contains(*c);
-        // A sign between letters is a letter of another code page; three in a row are another alphabet.
+        // A symbol between letters suggests another code page. Three accented letters in a row suggest
+        // another alphabet.
         let inside = chars
             .windows(3)
             .any(|w| w[0].is_alphabetic() && "²³·±×§°µºª£".contains(w[1]) && w[2].is_alphabetic());

@@ -1,7 +1,8 @@
-//! Loads tables for runs in which the worker adds the noise.
+//! Loads tables for runs in which the worker adds differential privacy noise.
 //!
-//! Every row below the header is one record, and every tenth row is held out, whatever its cells hold. A row that cannot
-//! be encoded is a blank record. Errors depend on the configuration, the schema, the header and the number of rows only.
+//! Every row below the header is one record, and every tenth row is held out, whatever its cells hold. A row
+//! that cannot be encoded becomes a blank record. Errors depend only on the configuration, the schema, the
+//! header and the number of rows.
 
 use super::{
     Refusal, TableKeys, TableSource, access,
@@ -11,14 +12,14 @@ use super::{
     load::{Rows, SelectedRows, columns},
     records::RecordTable,
 };
-use crate::{DataError, Dataset, Split, blank::BLANK};
+use crate::{DataError, Dataset, Split, blank::BLANK, error::plural};
 use spec::schema::{Column, ColumnKind, Schema, TableSchema};
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// Most kinds of faults that the log line lists.
+/// Maximum number of distinct problems listed in the summary.
 const LISTED_FAULTS: usize = 5;
 
-/// How often a fault occurs, and the first line that has it.
+/// For each problem, the number of affected rows and the first affected line.
 type Faults<'a> = BTreeMap<Fault<'a>, (usize, usize)>;
 
 /// Loads one split.
@@ -83,15 +84,17 @@ impl Loader<'_> {
     }
 }
 
-/// One line for the site's log.
+/// Formats a one-line summary for the site's log.
 fn summary(rows: usize, schema: &TableSchema, faults: &Faults<'_>) -> String {
     let label = schema.label.name.escape_debug();
-    let mut line = format!("{rows} rows, {} input columns, predicts {label}", schema.columns.len());
+    let inputs = plural(schema.columns.len(), "input column");
+    let mut line = format!("{}, {inputs}, predicts {label}", plural(rows, "row"));
     if faults.is_empty() {
         return line;
     }
     let blank: usize = faults.values().map(|(count, _)| count).sum();
-    let _ = write!(line, "; warning: {blank} of them are blank and contribute nothing");
+    let verbs = if blank == 1 { "is blank and contributes" } else { "are blank and contribute" };
+    let _ = write!(line, "; warning: {blank} of them {verbs} nothing");
     let mut faults: Vec<_> = faults.iter().collect();
     faults.sort_by_key(|(_, (count, _))| std::cmp::Reverse(*count));
     for (Fault { column, problem }, (count, first)) in faults.into_iter().take(LISTED_FAULTS) {
@@ -102,8 +105,8 @@ fn summary(rows: usize, schema: &TableSchema, faults: &Faults<'_>) -> String {
     line
 }
 
-/// The schema of a `csv` source whose owner has configured its classes and scale: all columns but the label and the key,
-/// in the order of the training file.
+/// Builds the schema of a `csv` source with configured classes and normalisation. The inputs are all columns
+/// except the label and key, in the order of the training file.
 pub(crate) fn positional_schema(
     source: &TableSource,
     classes: usize,
@@ -124,8 +127,8 @@ pub(crate) fn positional_schema(
     Ok(TableSchema { label, columns: columns.collect() }.into())
 }
 
-/// The file name and the label in each row of an image folder's `metadata.csv` that has both. `labels` are the names
-/// that the label column may have.
+/// Reads the file name and label from each row of an image folder's `metadata.csv` that has both. `labels`
+/// lists the accepted names of the label column.
 pub(crate) fn file_labels(
     bytes: Vec<u8>,
     file: &str,

@@ -1,4 +1,4 @@
-//! Clients that data bring themselves: a folder for each, and LEAF's files.
+//! Tests natural clients that come from the data: one folder per client, and LEAF files.
 
 use data::{Both, DataInfo, Dataset, Inputs, Source, Split, detect, partition};
 use image::{GrayImage, Luma, Rgb, RgbImage};
@@ -22,7 +22,7 @@ fn load(path: &Path, run: &DataSpec) -> Result<Both, String> {
     source.load_both(run).map_err(|error| error.to_string())
 }
 
-/// Training examples of each client.
+/// Counts the examples of each client.
 fn clients(data: &Dataset) -> BTreeMap<String, usize> {
     let keys = data.keys().unwrap();
     let mut all = BTreeMap::new();
@@ -108,7 +108,7 @@ fn a_folder_of_classes_is_a_client() {
     assert!(refusal.contains("clinic-b, clinic-c") && refusal.contains("if these are clients"), "{refusal}");
 }
 
-/// A file of LEAF's with these inputs and answers of each client.
+/// Builds a LEAF file from each client's name, inputs and targets.
 fn leaf(users: &[(&str, Vec<Value>, Vec<Value>)]) -> String {
     let names: Vec<&str> = users.iter().map(|user| user.0).collect();
     let samples: Vec<usize> = users.iter().map(|user| user.1.len()).collect();
@@ -117,7 +117,7 @@ fn leaf(users: &[(&str, Vec<Value>, Vec<Value>)]) -> String {
     json!({"users": names, "num_samples": samples, "user_data": data}).to_string()
 }
 
-/// Digits of a writer, as shades from 0 to 1.
+/// Builds a FEMNIST-style client whose images have grey levels from 0 to 1.
 fn writer(name: &str, digits: usize) -> (&str, Vec<Value>, Vec<Value>) {
     let shade = |digit: usize, at: usize| ((digit * 31 + at * 7) % 256) as f64 / 255.0;
     let image = |digit: usize| (0..784).map(|at| shade(digit, at)).collect::<Vec<_>>().into();
@@ -197,7 +197,7 @@ fn leafs_zeros_and_ones_are_no_images() {
     assert_eq!(*train.info(), DataInfo::Features { dimension: 100, classes: 2 });
 }
 
-/// A tweet as LEAF's `sent140` has it, with the file that it comes from.
+/// Builds a tweet in the format of LEAF's `sent140`, where the last field names the source file.
 fn tweet(text: &str) -> Value {
     json!(["2087", "Sat May 16 23:58:44 UTC 2009", "NO_QUERY", "robotickilldozr", text, "training"])
 }
@@ -214,7 +214,7 @@ fn leafs_tweets_are_columns_of_their_words() {
     ]);
     let Both { train, test, .. } = load(files.path(), &DataSpec::default()).unwrap();
     assert_eq!((clients(&train), test.len()), (counts(&[("ann", 12), ("bob", 6)]), 5));
-    // lyx, is, cool, !, i, miss, you: no two of them share a column.
+    // The words are lyx, is, cool, !, i, miss and you. Their hashes do not collide.
     assert_eq!(*train.info(), DataInfo::Features { dimension: 7, classes: 2 });
     let Inputs::Dense(rows) = train.batch(&[0, 1, 2], None).inputs else { panic!("no numbers") };
     let common = |a: usize, b: usize| (0..7).filter(|at| rows[a * 7 + at] == rows[b * 7 + at]).count();
@@ -250,7 +250,7 @@ fn leafs_celebrities_are_the_images_that_their_files_name() {
     assert_eq!(*train.info(), DataInfo::Images { channels: 3, height: 8, width: 6, classes: 2 });
 }
 
-/// LEAF leaves out what overlaps the training texts, and counts it in `num_samples`.
+/// LEAF removes test texts that overlap training texts, but still counts them in `num_samples`.
 #[test]
 fn leafs_held_out_texts_are_fewer_than_it_says() {
     let texts = |count: usize| leaf(&[("HAMLET", vec!["to be or".into(); count], vec![" ".into(); count])]);

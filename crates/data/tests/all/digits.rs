@@ -1,4 +1,4 @@
-//! The procedural digits: the same everywhere, and neither trivial nor hopeless to learn.
+//! Tests that the synthetic digits are deterministic, learnable and not trivial.
 
 use data::{DataInfo, Dataset, Inputs, Source, Split};
 
@@ -14,7 +14,7 @@ fn dense(data: &Dataset) -> Vec<f32> {
     }
 }
 
-/// Pixels as they were drawn, from 0 to 255.
+/// Recovers the original pixel values, from 0 to 255.
 fn pixels(data: &Dataset) -> Vec<u8> {
     let (mean, std) = (data.normalisation().mean[0], data.normalisation().std[0]);
     dense(data).iter().map(|v| ((v * std + mean) * 255.0).round() as u8).collect()
@@ -38,7 +38,7 @@ fn shape_and_balance() {
 
 #[test]
 fn bytes_are_pinned() {
-    // A change of this digest changes every result that was ever reported on the digits.
+    // If this digest changes, every published result on the digits changes too.
     let digest = blake3::hash(&pixels(&digits(100, 0).load(Split::Train, 0).unwrap()));
     assert_eq!(digest.to_hex()[..16], *"a4cf5eaaff168c2d");
 }
@@ -87,7 +87,8 @@ fn counts_are_checked() {
     }
 }
 
-/// Multinomial logistic regression by SGD with a falling rate; returns its answers on `test`.
+/// Trains multinomial logistic regression by SGD with a decaying learning rate, and returns its predictions
+/// on `test`.
 fn linear_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
     let (inputs, labels) = (dense(train), train.labels().unwrap());
     let mut weights = vec![0.0f32; 10 * 785];
@@ -116,7 +117,7 @@ fn linear_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
     dense(test).chunks_exact(784).map(|image| best(scores(&weights, image))).collect()
 }
 
-/// The label of the nearest training image, after blurring both to 14×14 and scaling to unit length.
+/// Predicts the label of the nearest training image, after downsampling to 14×14 and scaling to unit length.
 fn neighbour_answers(train: &Dataset, test: &Dataset) -> Vec<u32> {
     let blur = |data: &Dataset| -> Vec<Vec<f32>> {
         let images = pixels(data);

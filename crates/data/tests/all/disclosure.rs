@@ -1,4 +1,5 @@
-//! Neither a description of a site's data nor the difference between two of them determines a cell.
+//! Tests that a cell cannot be inferred from a site's data description, or from the difference between two
+//! descriptions.
 
 use data::{DescriptionHistory, Source, Split};
 use image::{GrayImage, Luma};
@@ -13,7 +14,7 @@ use tempfile::TempDir;
 /// A site whose table has an `age`, and a `dose` and a `diagnosis` that a test chooses.
 struct Ward {
     folder: TempDir,
-    /// Stored as JSON between descriptions, as a worker stores it.
+    /// The description history as JSON, which is how a worker stores it.
     history: String,
 }
 

@@ -1,4 +1,5 @@
-//! The owner's `leave_out`, `use`, `label` and `key` bind a schema that a run file gives.
+//! Tests that a run's schema cannot use columns that the data owner excludes with `leave_out`, `use`, `label`
+//! or `key`.
 
 use data::{Source, Split};
 use serde_json::json;
@@ -6,7 +7,7 @@ use spec::{DataSpec, schema::agree_on};
 use std::{fmt::Write as _, fs};
 use tempfile::TempDir;
 
-/// A table of 0 and 1 with these columns, so that each can be an input or the label.
+/// Writes a table with this header. All cells are 0 or 1, so any column can be an input or the label.
 fn table(header: &str, keys: &str) -> (TempDir, Source) {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("ward.csv");
@@ -26,7 +27,7 @@ fn run(input: &str, label: &str) -> DataSpec {
     DataSpec { schema: Some(serde_json::from_value(schema).unwrap()), ..DataSpec::default() }
 }
 
-/// What other machines are told by each way of loading; `None` if it succeeds.
+/// Returns the public error message of each loading method, or `None` where loading succeeds.
 fn refusals(source: &Source, run: &DataSpec) -> [Option<String>; 5] {
     [
         source.load_for(run, Split::Train).err(),

@@ -1,5 +1,5 @@
-//! Data sets as torchvision, Hugging Face, EMNIST, pandas and people lay them out: the same examples, or a message that
-//! names the cause.
+//! Tests the folder layouts used by torchvision, Hugging Face, EMNIST, pandas and manually organised data
+//! sets. Each must give the same examples, or an error that names the cause.
 
 use data::{Both, DateOrder, Source, Split, TableKeys, TableSource, Unscored, detect};
 use image::{GrayImage, Luma};
@@ -14,7 +14,8 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// Images of a class, of which the last ones are held out where a layout has a folder for that.
+/// Number of images per class. Those after the first `TRAINED` go in the held-out folder, if the layout has
+/// one.
 const IMAGES: usize = 20;
 const TRAINED: usize = 16;
 
@@ -23,7 +24,8 @@ fn put(file: &Path, bytes: impl AsRef<[u8]>) {
     fs::write(file, bytes).expect("the folder is ours");
 }
 
-/// Images of two classes at `CLASS`, `N` and `SPLIT` of a pattern; the splits have these names.
+/// Writes images of two classes to paths made from `pattern`, substituting `CLASS`, `N` and `SPLIT`. `splits`
+/// names the two splits.
 fn pictures(pattern: &str, splits: [&str; 2]) -> TempDir {
     let folder = TempDir::new().expect("a temporary folder");
     for (class, base) in [("bad", 0), ("good", 100)] {
@@ -125,7 +127,7 @@ fn a_stray_image_makes_no_classes_of_clients() {
     let folder = pictures("SPLIT/CLASS/N", ["north", "south"]);
     put(&folder.path().join("north/logo.png"), []);
     let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
-    assert!(error.contains("north holds images of its own"), "{error}");
+    assert!(error.contains("north contains images directly"), "{error}");
 }
 
 #[test]
@@ -271,7 +273,7 @@ fn times_with_a_zone_have_the_same_days_in_text_and_in_parquet() {
     assert_eq!((digests(&text), text.train.schema()), (digests(&parquet), parquet.train.schema()));
 }
 
-/// A folder with copies of tables among the fixtures, under other names.
+/// Copies fixture tables into a temporary folder under new names.
 fn tables(files: &[(&str, &str)]) -> TempDir {
     let folder = TempDir::new().expect("a temporary folder");
     for (name, original) in files {
@@ -309,7 +311,10 @@ fn of_three_splits_one_is_held_out_and_one_is_named() {
 fn a_shard_with_other_columns_is_named() {
     let folder = tables(&[SHARDS[0], (SHARDS[1].0, "notes.parquet")]);
     let error = read_with(folder.path(), &TableKeys::default()).unwrap_err();
-    assert!(error.contains("train-00001-of-00002.parquet") && error.contains("has other columns"), "{error}");
+    assert!(
+        error.contains("train-00001-of-00002.parquet") && error.contains("has different columns"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Parquet image tables: sound ones written by another implementation, and damaged ones.
+//! Tests Parquet image data sets, with valid files written by another implementation and with corrupt ones.
 
 use std::path::{Path, PathBuf};
 
@@ -38,7 +38,7 @@ fn parquet_is_read_and_detected() {
     for (plane, expected) in [(0, 60 + 3 * 7 + 5 * 2), (1, 255 - 91), (2, 182)] {
         assert_eq!(values[plane * 48 + 2 * 8 + 7].round() as i32, expected);
     }
-    // Row 0 is a JPEG of the same with v = 30 + …: near, not exact.
+    // Row 0 is a JPEG of the same pattern with v = 30 + …, so its values are only approximate.
     assert!((values[144 + 2 * 8 + 7] - 61.0).abs() < 12.0);
 }
 
@@ -106,7 +106,7 @@ proptest! {
         tail: bool,
     ) {
         let mut bytes = std::fs::read(parquet_fixture().join("train-00000-of-00002.parquet")).unwrap();
-        // The footer is where lengths and offsets are.
+        // Target the footer, because it holds the lengths and offsets.
         let from = if tail { bytes.len().saturating_sub(1200) } else { 0 };
         for (at, value) in hits {
             let at = from + at % (bytes.len() - from);

@@ -1,4 +1,4 @@
-//! Properties of every division of a data set, whatever its parameters.
+//! Tests the properties of each kind of partition.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -8,7 +8,8 @@ use proptest::prelude::*;
 use spec::PartitionSpec;
 use tempfile::TempDir;
 
-/// `counts[c]` examples of class `c`, the classes interleaved, keyed by `index % keys`.
+/// Builds a data set with `counts[c]` examples of class `c`, interleaved and spread over `keys` natural
+/// clients.
 fn labelled(counts: &[usize], keys: usize) -> Dataset {
     let mut rows = String::from("x,y,who\n");
     let mut left = counts.to_vec();
@@ -16,7 +17,7 @@ fn labelled(counts: &[usize], keys: usize) -> Dataset {
     while left.iter().any(|&n| n > 0) {
         for class in (0..left.len()).filter(|&c| left[c] > 0).collect::<Vec<_>>() {
             left[class] -= 1;
-            // A triangular number makes keys of unequal size.
+            // Triangular numbers give clients of unequal size.
             writeln!(rows, "{index},{class},k{}", index * (index + 1) / 2 % keys).unwrap();
             index += 1;
         }
@@ -121,7 +122,7 @@ fn dirichlet_with_replacement_keeps_sizes_equal() {
 
 #[test]
 fn an_exhausted_class_starts_over_evenly() {
-    // One class holds almost nothing, yet its share of every client is an expected half.
+    // One class has very few examples, but is expected to make up half of every client.
     let data = labelled(&[990, 10], 3);
     let spec = PartitionSpec::Dirichlet { alpha: 1000.0, replacement: true };
     let parts = partition(&data, &spec, 10, 7).unwrap();
@@ -208,7 +209,7 @@ fn a_published_division_is_kept() {
     let want = vec![vec![0, 2, 3, 9], vec![1, 4, 8]];
     assert_eq!(divide("a\nb\na\r\na\nb\n\n\n\nb\na\n", 2).unwrap(), want);
     assert_eq!(divide("\u{feff}{\"a\": [9, 0, 2, 3], \"b\": [1, 4, 8]}", 2).unwrap(), want);
-    // Editors leave blanks on a last line, and old Macs end lines with CR alone.
+    // Editors may leave spaces on the last line, and old Macs end lines with CR alone.
     assert_eq!(divide("a\nb\na\na\nb\n\n\n\nb\na\n  \n", 2).unwrap(), want);
     assert_eq!(divide("a\rb\ra\ra\rb\r\r\r\rb\ra", 2).unwrap(), want);
     assert_eq!(divide("[[1, 5, 1], [5]]", 2).unwrap(), [vec![1, 1, 5], vec![5]], "drawn with replacement");

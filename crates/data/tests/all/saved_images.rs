@@ -1,10 +1,11 @@
-//! One picture as cameras, microscopes and programs save it: each file shows it as the plain PNG does.
+//! Tests one image saved in the formats of cameras, microscopes and editors. Each file must decode like the
+//! plain PNG.
 
 use data::{Split, resident::Store};
 use std::{fs, path::Path};
 use tempfile::TempDir;
 
-/// Pixels of the pictures in a folder of classes, and the line on what was read.
+/// Loads an image folder and returns its pixels and summary.
 fn read(folder: &Path) -> Result<(Vec<u8>, String), String> {
     let (_, source) = data::detect(folder).map_err(|error| error.to_string())?;
     let train = source.load(Split::Train, 80).map_err(|error| error.to_string())?;
@@ -12,7 +13,7 @@ fn read(folder: &Path) -> Result<(Vec<u8>, String), String> {
     Ok((bytes.clone(), train.line().unwrap().to_owned()))
 }
 
-/// A folder with a class for each of some files.
+/// Copies each file into its own class folder.
 fn folder(files: &[&Path]) -> TempDir {
     let folder = TempDir::new().unwrap();
     for (class, file) in files.iter().enumerate() {
@@ -36,11 +37,11 @@ fn every_file_shows_the_same_picture() {
         let differs = |(a, b): (&u8, &u8)| u64::from(a.abs_diff(*b));
         let difference = pixels.iter().zip(&due).map(differs).sum::<u64>() as f64 / due.len() as f64;
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
-        // Colours of a JPEG are a little off.
+        // JPEG is lossy, so allow small differences.
         let most = if name.to_lowercase().contains("jp") { 3.0 } else { 0.0 };
         assert!(pixels.len() == due.len() && difference <= most, "{name}: {difference}, {line}");
         let has_several = name.starts_with("pages") || name.starts_with("animated");
-        assert_eq!(line.contains("several pictures in one file: 1"), has_several, "{name}: {line}");
+        assert_eq!(line.contains("files with several images: 1"), has_several, "{name}: {line}");
     }
 }
 
@@ -57,5 +58,5 @@ fn files_beside_the_pictures_are_left_out() {
     }
     let (pixels, line) = read(folder.path()).unwrap();
     assert_eq!(pixels, due);
-    assert!(line.ends_with("; warning: left out are 1 .dcm, 2 .heic: save them as PNG or JPEG"), "{line}");
+    assert!(line.ends_with("; warning: skipped 1 .dcm, 2 .heic: save them as PNG or JPEG"), "{line}");
 }

@@ -1,4 +1,5 @@
-//! Every source over sound and over broken files: what is read, and what the owner is told.
+//! Tests every kind of source with valid and corrupt files, checking both the loaded data and the error
+//! messages.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -223,7 +224,7 @@ fn text(path: PathBuf, key: TextKey) -> Source {
     Source::Text { path, key, encoding: None }
 }
 
-/// A text as it is read alone, with its schema.
+/// Loads a text without a run schema, so that the schema is derived from it.
 fn alone(folder: &TempDir, name: &str, bytes: impl AsRef<[u8]>) -> Both {
     let run = DataSpec { sequence: 10, ..DataSpec::default() };
     text(write(folder, name, bytes), TextKey::None).load_both(&run).unwrap()
@@ -234,7 +235,7 @@ fn alphabet(data: &Dataset) -> String {
     schema.alphabet.clone()
 }
 
-/// The first characters of a text as the alphabet has them.
+/// Decodes the first tokens of a text data set back to characters.
 fn beginning(data: &Dataset) -> String {
     let known: Vec<char> = alphabet(data).chars().chain(['?']).collect();
     let Inputs::Tokens(tokens) = data.batch(&[0, 1], None).inputs else { panic!("text") };
@@ -404,7 +405,7 @@ fn folders_are_read_and_detected() {
     assert_eq!(train.class_histogram(), [12, 12]);
     let keys = train.keys().unwrap();
     assert_eq!((keys.names, keys.of[0], keys.of[23]), (&["cat".to_owned(), "dog".into()][..], 0, 1));
-    // Constants come from the training images for either split.
+    // Both splits use the normalisation measured on the training images.
     assert_eq!(source.load(Split::Test, 0).unwrap().normalisation(), train.normalisation());
     picture(&folder, "test/cow/1.png", 1);
     assert!(fault(&source, Split::Test).contains("class folder cow"));
@@ -436,7 +437,7 @@ fn faulty_pictures_are_named() {
     assert_eq!(sized.load(Split::Train, 0).unwrap().len(), 3);
     write(&folder, "a/1.png", b"\x89PNG\r\n\x1a\nbroken");
     assert!(fault(&sized, Split::Train).contains("1.png: "));
-    // One coloured picture makes colour of all.
+    // One colour image converts the whole set to colour.
     GrayImage::from_pixel(4, 3, Luma([9])).save(folder.path().join("a/1.png")).unwrap();
     GrayImage::from_pixel(4, 3, Luma([9])).save(folder.path().join("a/0.png")).unwrap();
     picture(&folder, "a/2.png", 7);

@@ -1,5 +1,5 @@
-//! One table as many programs write it: each file gives the same schema and the same inputs, or is refused with the key
-//! that decides. Nothing may be misread in silence.
+//! Tests one table as written by many applications. Each file must give the same schema and inputs, or be
+//! rejected with the key that resolves the ambiguity. No file may be silently misread.
 
 use data::{Source, TableKeys};
 use proptest::prelude::*;
@@ -10,12 +10,12 @@ use tempfile::TempDir;
 const NAMES: [&str; 9] =
     ["patient_id", "age", "crp", "cost", "sex", "smoker", "town", "admitted", "diagnosis"];
 
-/// How a program writes cells.
+/// The conventions that an application uses to write cells.
 #[derive(Clone, Copy)]
 struct Writing {
     separator: char,
     decimal: char,
-    /// Parts thousands.
+    /// The thousands separator.
     group: &'static str,
     gap: &'static str,
     answers: [&'static str; 2],
@@ -90,7 +90,7 @@ impl Writing {
     }
 }
 
-/// The schema, the inputs and the line on what was read.
+/// The result of loading a table: its schema, inputs and summary.
 #[derive(Debug, PartialEq)]
 struct Read {
     schema: String,
@@ -242,7 +242,7 @@ fn what_is_ambiguous_is_refused_with_the_key_that_decides() {
         ("a,b,y\n1.5,2,x\n2.5,3,z\n3.5,4", "is the file cut off?"),
         (
             "class,outcome,a\nx,1,2\ny,0,4\n",
-            "several columns could be what is predicted: class, outcome; set `label`",
+            "several columns could be the label: class, outcome; set `label`",
         ),
         ("", "is empty"),
         ("a,b,y\n", "no row below the header"),
@@ -312,7 +312,7 @@ proptest! {
     }
 }
 
-/// A table of several parts: its last rows lie megabytes behind the first.
+/// Builds a table of several megabytes, which is read in several chunks.
 fn long(writing: Writing) -> String {
     let text = writing.text();
     let (names, rows) = text.split_once('\n').unwrap();
@@ -359,7 +359,7 @@ fn days_that_a_spreadsheet_counted_are_pointed_out() {
     let rows = (0..20).map(|i| format!("{},{},{}\n", 45_000 + i * 7 % 50, i * 3 % 11, ["a", "b"][i % 2]));
     std::fs::write(&path, format!("admitted,crp,y\n{}", rows.collect::<Vec<_>>().concat())).unwrap();
     let notes = data::detect(&path).unwrap().1.load_both(&DataSpec::default()).unwrap().notes;
-    assert_eq!(notes, ["warning: admitted may be a spreadsheet's dates: `leave_out` takes them away"]);
+    assert_eq!(notes, ["warning: admitted may be a spreadsheet's dates: exclude them with `leave_out`"]);
 }
 
 #[test]

@@ -72,7 +72,8 @@ fn ward(rows: usize, decimal: &str) -> Vec<Vec<Vec<u8>>> {
     std::iter::once(header).chain((0..rows).map(row)).collect()
 }
 
-/// Writes CSV. Without `quotes`, only cells with a line break are quoted, as in a file that was edited by hand.
+/// Writes a CSV file. Without `quotes`, only cells with a line break are quoted, as in a manually edited
+/// file.
 fn write(path: &Path, rows: &[Vec<Vec<u8>>], separator: u8, quotes: bool) {
     let quoted = |cell: &Vec<u8>| {
         let special = |byte: &u8| b"\r\n".contains(byte) || quotes && [separator, b'"'].contains(byte);
@@ -141,9 +142,9 @@ fn one_cell_changes_one_record_and_nothing_else() {
         let keys = ["", "key = 'patient'", "leave_out = ['patient']", "dates = 'day-first'"][below(4)];
         let (source, run, count) = (source("table", &path, keys), &runs[below(2)], 10 + below(15));
         let mut rows = ward(count, decimal);
-        // The first and last rows are where units and totals are looked for.
+        // Favour the first and last rows, where the strict reader looks for units and totals.
         let row = [0, count - 1, below(count)][below(3)];
-        // The neighbouring tables have odd cells already, and in some the row is nearly empty.
+        // The base table has unusual cells too, and sometimes the changed row is nearly empty.
         for _ in 0..below(4) {
             rows[1 + below(count)][below(7)] = CELLS[below(27)].into();
         }
@@ -222,7 +223,7 @@ fn unusable_rows_are_blank_and_reported_to_the_owner() {
     {
         assert!(line.contains(part), "{line}");
     }
-    // Even the last usable row does not decide whether the table is loaded.
+    // The table loads even if it has no usable row.
     fs::write(&path, "crp;diagnosis\n1;other\n").unwrap();
     assert!(
         source("table", &path, "").load_tolerant(&run, Split::Train).unwrap().without_blanks().is_empty()

@@ -1,10 +1,10 @@
-//! Workbooks as people leave them, and tables that spreadsheets save under other names.
+//! Tests untidy workbooks, and tables that spreadsheets save as `.txt`.
 
 use spec::DataSpec;
 use std::{fs::File, io::Write as _};
 use tempfile::TempDir;
 
-/// A cell with a text, or with a number.
+/// Builds the XML of a numeric or text cell.
 fn cell(value: &str) -> String {
     if value.parse::<f64>().is_ok() {
         format!("<table:table-cell office:value-type=\"float\" office:value=\"{value}\"/>")

@@ -1,4 +1,4 @@
-//! Files beyond the limits that `docs/guides/data.md` states: each is refused before much of it is read or in memory.
+//! Tests that files beyond the limits in `docs/guides/data.md` are rejected before much is read or allocated.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -11,10 +11,10 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// Most bytes that may be in memory, or read for a refusal.
+/// Maximum number of bytes that may be allocated or read before a file is rejected.
 const MOST: u64 = 200 << 20;
 
-/// Writes a file that begins with `start` and has holes up to its size.
+/// Writes a sparse file of `size` bytes that begins with `start`.
 fn sparse(path: &Path, start: &[u8], size: u64) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     let mut file = File::create(path).unwrap();
@@ -22,19 +22,19 @@ fn sparse(path: &Path, start: &[u8], size: u64) {
     file.set_len(size.max(start.len() as u64)).unwrap();
 }
 
-/// Writes `start`, then a byte so many million times.
+/// Writes `start` followed by `millions` MiB of `byte`.
 fn filled(path: &Path, start: &[u8], byte: u8, millions: usize) {
     sparse(path, start, start.len() as u64);
     let mut file = File::options().append(true).open(path).unwrap();
     (0..millions).for_each(|_| file.write_all(&vec![byte; 1 << 20]).unwrap());
 }
 
-/// A header of MNIST's images.
+/// Builds an MNIST image file header.
 fn idx(images: u32) -> Vec<u8> {
     [0x803, images, 28, 28].iter().flat_map(|word| word.to_be_bytes()).collect()
 }
 
-/// Zeros that become a thousand times their size.
+/// Builds a gzip file of `start` followed by zeros, which expand about 1000-fold.
 fn packed(start: &[u8], millions: usize) -> Vec<u8> {
     let member = |bytes: &[u8]| {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
@@ -55,7 +55,7 @@ fn workbook() -> Vec<u8> {
     bytes
 }
 
-/// A file of a workbook, and its text.
+/// The name and content of one file inside a workbook archive.
 type Part<'a> = (&'a str, &'a str);
 
 fn zipped(parts: &[Part<'_>]) -> Vec<u8> {
@@ -67,7 +67,7 @@ fn zipped(parts: &[Part<'_>]) -> Vec<u8> {
     archive.finish().unwrap().into_inner()
 }
 
-/// An `OpenDocument` sheet of one row that is there a million times.
+/// Builds an `OpenDocument` sheet with one row repeated a million times.
 fn repeated() -> Vec<u8> {
     let cell = r#"<table:table-cell table:number-columns-repeated="50" office:value-type="float" office:value="1"/>"#;
     let content = format!(
@@ -82,7 +82,7 @@ fn repeated() -> Vec<u8> {
     zipped(&[("mimetype", mime), ("META-INF/manifest.xml", manifest), ("content.xml", &content)])
 }
 
-/// A sheet whose rows have two cells, far from each other.
+/// Builds a sheet whose rows have two cells very far apart.
 fn wide() -> Vec<u8> {
     let office = "http://schemas.openxmlformats.org/officeDocument/2006/relationships";
     let main = "http://schemas.openxmlformats.org/spreadsheetml/2006/main";
@@ -112,14 +112,14 @@ fn wide() -> Vec<u8> {
     ])
 }
 
-/// A GIF image of these sides that ends after its header.
+/// Builds a square GIF that declares `side` pixels per side but ends after its header.
 fn gif(side: u16) -> Vec<u8> {
     let [low, high] = side.to_le_bytes();
     let screen = [b"GIF89a".as_slice(), &[low, high, low, high, 0x80, 0, 0, 0, 0, 0, 255, 255, 255]].concat();
     [&screen[..], &[b',', 0, 0, 0, 0, low, high, low, high, 0, 2, 2, 0x44, 1, 0, b';']].concat()
 }
 
-/// The beginning of a PNG image of these sides.
+/// Builds the start of a square PNG with `side` pixels per side.
 fn png(side: u32) -> Vec<u8> {
     let header = [b"IHDR".as_slice(), &side.to_be_bytes(), &side.to_be_bytes(), &[8, 0, 0, 0, 0]].concat();
     let mut sum = flate2::Crc::new();
@@ -128,7 +128,7 @@ fn png(side: u32) -> Vec<u8> {
     [b"\x89PNG\r\n\x1a\n\0\0\0\x0d".as_slice(), &header, &end].concat()
 }
 
-/// A number that the system tells of this process.
+/// Reads a number about this process from `/proc/self`.
 fn told(file: &str, key: &str) -> u64 {
     let text = fs::read_to_string(Path::new("/proc/self").join(file)).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(key)).unwrap();
