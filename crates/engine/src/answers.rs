@@ -1,7 +1,7 @@
-//! Models that are asked and not computed: somebody has the network, and gives scores for inputs.
+//! The interface to black-box models, which return scores for inputs but expose no weights or gradients.
 //!
-//! [`Frozen`] is such a somebody on this machine: a built-in model whose weights nobody trains. It stands behind
-//! `starling provider`, and in simulations in the place of a paid one.
+//! [`Frozen`] is a local implementation: a built-in model with fixed weights. It backs `starling provider`,
+//! and replaces a paid API in simulations.
 
 use super::{EngineError, Model, load_safetensors};
 use data::{Batch, DataInfo, Inputs};
@@ -12,90 +12,91 @@ use std::{
     time::Duration,
 };
 
-/// Inputs to be scored.
+/// A batch of images to send to a black-box model.
 #[derive(Debug, Clone, Copy)]
 pub struct Question<'a> {
-    /// Row-major images, one after the other, as the data set normalises them.
+    /// The concatenated row-major images, normalised by the data set.
     pub inputs: &'a [f32],
     /// Channels, height and width of an image.
     pub shape: [usize; 3],
-    /// Scores to be given for each.
+    /// Number of scores expected per image.
     pub classes: usize,
 }
 
-/// Why there are no scores.
+/// The reason that a query returned no scores.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unanswered {
-    /// Nothing went wrong: the answer is under way, or the question has to wait for its turn.
+    /// The query is in progress or queued. This is not a failure.
     #[error("there is no answer yet")]
     Wait {
-        /// Time after which to ask again.
+        /// How long to wait before polling again.
         after: Duration,
     },
-    /// The question may be answered later. What was answered of it already is kept until then.
+    /// A temporary failure. Any scores already received for the query are kept for the retry.
     #[error("{why}")]
     Later {
-        /// Time to wait.
+        /// How long to wait before retrying.
         after: Duration,
         /// Cause of the failure.
         why: String,
     },
-    /// The answer came from another version of the model than those since [`Answers::begin`].
+    /// The model's version has changed since [`Answers::begin`].
     #[error("the model changed from version `{before}` to `{now}` between two losses that are compared")]
     Changed {
-        /// Version of the earlier answers.
+        /// The version that gave the earlier responses.
         before: String,
-        /// Version of this one.
+        /// The version that gave this response.
         now: String,
     },
-    /// Asking again would not help.
+    /// A permanent failure. Retrying will not help.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Somebody who answers for a model.
+/// A provider of scores from a black-box model.
 pub trait Answers: Send + Sync + fmt::Debug {
-    /// Scores of each input, row-major: log-probabilities or logits.
+    /// Returns the scores of each input in row-major order, as log-probabilities or logits.
     ///
     /// # Errors
-    /// If there are none, or not yet.
+    /// If the query failed or has not completed yet.
     fn scores(&self, question: Question<'_>) -> Result<Vec<f32>, Unanswered>;
 
-    /// Turns to a run, for which everything is asked until the next call.
+    /// Selects the run that subsequent queries belong to.
     ///
     /// # Errors
-    /// If the examples of its data set may not be sent there.
+    /// If the run's data may not be sent to this provider.
     fn serve(&self, _run: &RunSpec) -> Result<(), Unanswered> {
         Ok(())
     }
 
-    /// Begins a comparison: all answers until the next one must come from one version of the model.
+    /// Starts a comparison of losses. All responses until the next call must come from the same model
+    /// version.
     fn begin(&self) {}
 
-    /// Whether nobody has seen yet, in the run that is served, if the same question gets the same answer.
+    /// Returns whether the provider has yet to be tested for determinism in the current run.
     fn is_untried(&self) -> bool {
         false
     }
 
-    /// Asks what was asked before once more, until it is called with `false`, where the known answer would be given.
+    /// Sets whether repeated queries are sent again instead of being served from the cache.
     fn repeat(&self, _is_repeating: bool) {}
 
-    /// Drops a question whose answer is under way, since nobody waits for it.
+    /// Cancels the query in progress, because its result is no longer needed.
     fn give_up(&self) {}
 
-    /// Whether so many inputs can be asked for.
+    /// Checks that the query budget allows this many more inputs.
     ///
     /// # Errors
-    /// Says how many are left of how many.
+    /// Reports the remaining and total budget.
     fn admit(&self, _queries: u64) -> Result<(), Unanswered> {
         Ok(())
     }
 }
 
-/// A model with its weights, and what inputs it was opened for.
+/// The input shape that a model was built for, and the model with its weights.
 type Opened = (DataInfo, Arc<(Model, Vec<f32>)>);
 
-/// A built-in model whose weights stay as they are.
+/// A built-in model with fixed weights, used as a black box.
 pub struct Frozen {
     network: ModelSpec,
     file: Vec<u8>,
@@ -109,7 +110,8 @@ impl fmt::Debug for Frozen {
 }
 
 impl Frozen {
-    /// A network with weights in the safetensors format. They are read at the first question, which tells the inputs.
+    /// Creates a provider from a network and its weights in safetensors format. The weights are loaded at the
+    /// first query, which determines the input shape.
     pub fn new(network: ModelSpec, file: Vec<u8>) -> Self {
         Self { network, file, opened: Mutex::default() }
     }

@@ -1,42 +1,43 @@
-//! Memory of tensors, used again from step to step.
+//! Tensor memory, pooled for reuse across training steps.
 //!
-//! A training step asks for the same few hundred megabytes again and again. From the allocator they
-//! come as fresh pages, and a fault for each of them costs more than many a kernel; here a buffer that
-//! is dropped waits for the next one of its size. Dropping a model empties the store.
+//! Every step allocates the same few hundred megabytes. Fresh pages from the allocator cause page faults that
+//! cost more than many kernels, so a dropped buffer goes to a pool for the next request of its size. Dropping
+//! a model empties the pool.
 //!
-//! A buffer begins where a line of the cache does: the allocator promises 16 bytes, and a register of 64 that lies in
-//! two lines is loaded or stored twice.
+//! Buffers are aligned to a cache line. The allocator guarantees only 16 bytes, and a 64-byte load or store
+//! that spans two lines costs twice as much.
 //!
-//! Weights of fully connected layers are parts of the caller's vector, lent for one call, so that a step on
-//! few examples passes over them as seldom as it can. Keeping one longer ends the process, and a panic gives
-//! all of them back.
+//! The weights of fully connected layers are borrowed from the caller's vector for one call, which avoids
+//! copying them in small-batch steps. If a borrowed buffer outlives the call, the process aborts. A panic
+//! releases all borrowed buffers.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Scalars below which the allocator is as good.
+/// Buffers with fewer elements than this bypass the pool, because the allocator is just as fast.
 const SMALL: usize = 2_048;
-/// A waiting buffer is taken if no more than this share of it stays unused: 1 / SLACK.
+/// A pooled buffer is reused only if its spare capacity is at most 1 / SLACK of the request.
 const SLACK: usize = 8;
-/// Scalars in a line of the cache.
+/// Number of `f32` elements in a cache line.
 pub(super) const LINE: usize = 16;
 
-/// Buffers that wait, shortest first.
+/// The pool of free buffers, sorted by capacity.
 static STORE: Mutex<Vec<Vec<f32>>> = Mutex::new(Vec::new());
 
-/// Scalars in contiguous memory that goes back to the store when dropped, or that is lent.
+/// A contiguous `f32` buffer that is either owned and pooled, or borrowed.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     own: Vec<f32>,
-    /// Scalars at the beginning of `own` that are not in use.
+    /// Number of elements skipped at the start of `own` for alignment.
     skipped: usize,
-    /// Whether `own` goes to the store. Vectors that others have made do not: nobody would take as many out.
+    /// Whether `own` returns to the pool when dropped. Vectors allocated elsewhere do not, or the pool would
+    /// grow without bound.
     is_reused: bool,
     lent: Option<lent::LentSlice>,
 }
 
 impl Buffer {
-    /// `length` scalars of any value: for results that are written in full.
+    /// Returns a buffer of `length` elements with unspecified values, for results that overwrite all of it.
     pub(super) fn any(length: usize) -> Self {
         let room = length + LINE - 1;
         let mut own = waiting(room).unwrap_or_else(|| vec![0.0; room]);
@@ -45,7 +46,7 @@ impl Buffer {
         Self { own, skipped, is_reused: room >= SMALL, lent: None }
     }
 
-    /// `length` zeros.
+    /// Returns a buffer of `length` zeros.
     pub(super) fn zeros(length: usize) -> Self {
         let mut buffer = Self::any(length);
         buffer.fill(0.0);
@@ -59,14 +60,14 @@ impl Buffer {
         buffer
     }
 
-    /// Gives what waits back to the system.
+    /// Frees all pooled buffers.
     pub(super) fn forget_all() {
         let waiting = std::mem::take(&mut *STORE.lock().unwrap_or_else(PoisonError::into_inner));
         drop(waiting);
     }
 }
 
-/// Takes memory for so many scalars out of the store.
+/// Takes a vector with capacity for `room` elements from the pool, if one fits.
 fn waiting(room: usize) -> Option<Vec<f32>> {
     if room < SMALL {
         return None;
@@ -95,7 +96,7 @@ impl Deref for Buffer {
 }
 
 impl DerefMut for Buffer {
-    /// Copies lent values first.
+    /// Copies borrowed values before allowing a write.
     fn deref_mut(&mut self) -> &mut [f32] {
         if self.lent.is_some() {
             *self = Self::copy(self);
@@ -117,21 +118,21 @@ impl Drop for Buffer {
 
 pub(super) use lent::{Lender, lend};
 
-/// Memory that tensors read where it lies, such as the weights, which are larger than all else in a step on a few
-/// examples and would have to be copied for each.
+/// Lets tensors read borrowed memory in place. In a small-batch step the weights are the largest data, and
+/// would otherwise be copied every time.
 #[allow(unsafe_code, reason = "tensors have no lifetime: that they are gone is checked when a loan ends")]
 mod lent {
     use super::{Arc, Buffer};
     use std::{ops::Range, ptr::NonNull};
 
-    /// Lends parts of a slice.
+    /// Creates buffers that borrow parts of a slice.
     #[derive(Debug)]
     pub(in super::super) struct Lender<'a> {
         values: &'a [f32],
         lease: Arc<()>,
     }
 
-    /// Part of a slice; exists only while [`lend`] runs.
+    /// A borrowed part of a slice. It exists only while [`lend`] runs.
     #[derive(Debug)]
     pub(super) struct LentSlice {
         start: NonNull<f32>,
@@ -139,25 +140,26 @@ mod lent {
         _lease: Arc<()>,
     }
 
-    // SAFETY: shared reading of scalars.
+    // SAFETY: the pointer only gives shared, read-only access to `f32` values.
     unsafe impl Send for LentSlice {}
-    // SAFETY: shared reading of scalars.
+    // SAFETY: the pointer only gives shared, read-only access to `f32` values.
     unsafe impl Sync for LentSlice {}
 
     impl LentSlice {
         pub(super) fn values(&self) -> &[f32] {
-            // SAFETY: a borrowed slice; `lend` does not let go of it while a part with the lease exists.
+            // SAFETY: the pointer comes from a slice that `lend` keeps borrowed for as long as any lease
+            // exists.
             unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.length) }
         }
     }
 
     impl Lender<'_> {
-        /// All values that can be lent.
+        /// Returns the whole slice.
         pub(in super::super) fn values(&self) -> &[f32] {
             self.values
         }
 
-        /// Some of it, to be read where it lies.
+        /// Returns a buffer that reads `range` in place.
         pub(in super::super) fn part(&self, range: Range<usize>) -> Buffer {
             let values = &self.values[range];
             let part = LentSlice {
@@ -172,14 +174,14 @@ mod lent {
     impl Drop for Lender<'_> {
         fn drop(&mut self) {
             if Arc::get_mut(&mut self.lease).is_none() {
-                // Going on would let a buffer read what is not there any more.
+                // A buffer still holds the lease, so continuing could read freed memory.
                 std::process::abort();
             }
         }
     }
 
-    /// Calls `f` with somebody who lends parts of `values`. None of them may be left when it returns or panics:
-    /// that ends the process.
+    /// Calls `f` with a `Lender` for `values`. The process aborts if a borrowed buffer is still alive when
+    /// `f` returns or panics.
     pub(in super::super) fn lend<R>(values: &[f32], f: impl FnOnce(&Lender<'_>) -> R) -> R {
         f(&Lender { values, lease: Arc::default() })
     }

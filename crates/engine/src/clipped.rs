@@ -1,10 +1,10 @@
-//! Gradients of single examples, clipped and summed: what differentially private SGD takes a step by.
+//! Computes the sum of clipped per-example gradients, for differentially private SGD (DP-SGD).
 //!
-//! Linear and convolutional layers tell the examples of one pass apart (see `Tape::clipped`); for
-//! networks with other layers each example gets a pass of its own, which is right for every model.
+//! Linear and convolutional layers can separate the examples of one batched pass (see `Tape::clipped`).
+//! Networks with other layers fall back to one pass per example, which works for every model.
 //!
-//! Whether a record's gradient is finite is told by its norm: a finite sum of squares is one of finite
-//! numbers.
+//! An example's norm also shows whether its gradient is finite, because a finite sum of squares has only
+//! finite terms.
 
 use super::buffer::Buffer;
 use super::layout::{Layout, Params};
@@ -18,14 +18,14 @@ use super::{EngineError, Outcome, add};
 /// Bound on the norm of one example's gradient.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Clip {
-    /// The whole gradient, by this norm.
+    /// Clips the whole gradient to this L2 norm.
     Flat(f64),
-    /// Each layer's part ([`crate::Model::layers`]), by this norm.
+    /// Clips each layer's gradient ([`crate::Model::layers`]) to this L2 norm.
     PerLayer(f64),
 }
 
 impl Clip {
-    /// The norm.
+    /// Returns the clipping norm.
     pub(super) fn norm(self) -> f64 {
         let (Self::Flat(norm) | Self::PerLayer(norm)) = self;
         norm
@@ -38,24 +38,24 @@ impl From<f64> for Clip {
     }
 }
 
-/// Measurements of [`crate::Model::clipped_gradient`].
+/// The statistics returned by [`crate::Model::clipped_gradient`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Clipped {
-    /// Loss and hits of the batch.
+    /// The batch's loss and number of correct predictions.
     pub outcome: Outcome,
     /// L2 norm of each example's gradient before clipping, in order.
     pub norms: Vec<f64>,
 }
 
-/// Loss and hits of a shard, the sum of its clipped gradients, and their norms.
+/// A shard's loss and accuracy totals, the sum of its clipped gradients, and the per-example norms.
 type ShardGradient = (Tally, Gradients, Vec<f64>);
 
-/// A network with its weights and what it is trained by.
+/// A network with its parameters and loss function.
 #[derive(Clone, Copy)]
 pub(super) struct Trained<'a> {
     pub(super) network: &'a dyn Network,
     pub(super) loss: Loss,
-    /// Weights of the classes.
+    /// The class weights of the loss.
     pub(super) weights: &'a [f32],
     pub(super) params: &'a Params,
 }
@@ -91,7 +91,8 @@ pub(super) fn shard_gradient(
     Ok((tally, sum, norms))
 }
 
-/// A recorded pass and the gradient of its logits, each example's loss for itself.
+/// Runs and records a forward pass. Also returns the gradient of each example's own loss with respect to its
+/// logits.
 fn forward(
     Trained { network, loss, weights, params }: Trained<'_>,
     shard: Shard<'_>,

@@ -1,14 +1,14 @@
-//! Errors between a run file, a batch and the network.
+//! The engine's error type.
 
-/// Why the engine refused.
+/// An error from building or running a model.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// The model cannot be built for this data, or its own keys contradict each other.
+    /// The model does not match the data, or its settings are inconsistent.
     #[error("model {model}: {reason}")]
     Unfit {
         /// The model's kind, as in the run file.
         model: &'static str,
-        /// Description of what does not fit, and of what would.
+        /// What does not match, and what would be valid.
         reason: String,
     },
     /// A vector has the wrong length.
@@ -16,15 +16,15 @@ pub enum EngineError {
     Length {
         /// Name of the vector.
         what: &'static str,
-        /// Length that it has.
+        /// The actual length.
         got: usize,
-        /// The length that it should have.
+        /// The expected length.
         expected: usize,
     },
     /// The batch holds no examples.
     #[error("the batch is empty; at least one example is needed")]
     EmptyBatch,
-    /// The batch holds the other kind of inputs.
+    /// The batch has the wrong kind of inputs for the model.
     #[error("the model takes {expected}, the batch holds {got}")]
     Inputs {
         /// Inputs that the model takes.
@@ -35,28 +35,28 @@ pub enum EngineError {
     /// A label or character outside the known range.
     #[error("{what} {value} at position {position} of the batch; it must be below {limit}")]
     Range {
-        /// Label or character.
+        /// The kind of value: a label or a character.
         what: &'static str,
         /// The offending value.
         value: u32,
         /// Position in the batch.
         position: usize,
-        /// The first value that is too large.
+        /// The exclusive upper bound.
         limit: usize,
     },
-    /// A safetensors file that is damaged, or not one of this model.
+    /// A safetensors file is corrupt or belongs to a different model.
     #[error("weights file: {0}")]
     File(String),
-    /// A clipping norm that is none.
+    /// The clipping norm is not a positive, finite number.
     #[error("clipping norm {0}; it must be above 0 and finite")]
     Clip(f64),
-    /// A model that is asked has not answered.
+    /// A query to a black-box model returned no scores.
     #[error(transparent)]
     Unanswered(#[from] super::Unanswered),
-    /// A GPU that refuses or cannot be used.
+    /// The GPU failed or cannot be used.
     #[error("GPU: {0}")]
     Device(String),
-    /// Operands that do not fit each other: a mistake in a network.
+    /// An operation's operands are incompatible, which indicates a bug in a network.
     #[error("engine: {0}")]
     Kernel(String),
 }

@@ -1,21 +1,21 @@
-//! Weights as a safetensors file with PyTorch's names and shapes.
+//! Saves and loads weights as safetensors files with PyTorch's names and shapes.
 
 use super::{EngineError, Model, TensorSpec};
 use safetensors::{Dtype, SafeTensors};
 use std::collections::BTreeMap;
 
-/// Writes `w` as a safetensors file that `load_state_dict` accepts; equal inputs, equal bytes.
+/// Serialises `w` as a safetensors file that `load_state_dict` accepts. The output is deterministic.
 ///
 /// # Errors
-/// [`EngineError::Length`] if `w` is not one of this model's vectors.
+/// [`EngineError::Length`] if `w` has the wrong length for this model.
 pub fn save_safetensors(
     model: &Model,
     w: &[f32],
     metadata: &BTreeMap<String, String>,
 ) -> Result<Vec<u8>, EngineError> {
     model.check_length("weights", w.len())?;
-    // The header is written by hand, because the library keeps the metadata in a hash map: their order would
-    // differ from run to run.
+    // Build the header here, because the library keeps metadata in a hash map whose order differs from run to
+    // run.
     let mut header = serde_json::Map::new();
     if !metadata.is_empty() {
         header.insert("__metadata__".into(), serde_json::json!(metadata));
@@ -36,20 +36,20 @@ pub fn save_safetensors(
     Ok(bytes)
 }
 
-/// Notes of a file on its model, beside the tensors; empty for files of other programs.
+/// Reads the metadata of a safetensors file. It is empty for files written by other software.
 ///
 /// # Errors
-/// [`EngineError::File`] if it is no safetensors file.
+/// [`EngineError::File`] if this is not a safetensors file.
 pub fn read_notes(bytes: &[u8]) -> Result<BTreeMap<String, String>, EngineError> {
     let (_, header) = SafeTensors::read_metadata(bytes).map_err(|e| file(&e))?;
     Ok(header.metadata().iter().flatten().map(|(key, text)| (key.clone(), text.clone())).collect())
 }
 
-/// Reads what [`save_safetensors`] or PyTorch wrote for this model.
+/// Loads this model's weights from a file written by [`save_safetensors`] or PyTorch.
 ///
 /// # Errors
-/// [`EngineError::File`] if the file is damaged, or a tensor is missing, superfluous, of another shape
-/// or not f32.
+/// [`EngineError::File`] if the file is corrupt, or a tensor is missing, unexpected, of the wrong shape or
+/// not f32.
 pub fn load_safetensors(model: &Model, bytes: &[u8]) -> Result<Vec<f32>, EngineError> {
     let tensors = SafeTensors::deserialize(bytes).map_err(|e| file(&e))?;
     let mut w = Vec::with_capacity(model.parameters());
@@ -73,7 +73,7 @@ pub fn load_safetensors(model: &Model, bytes: &[u8]) -> Result<Vec<f32>, EngineE
     let mut names = tensors.names();
     names.sort_unstable();
     match names.iter().find(|name| !model.tensors().iter().any(|spec| spec.name == ***name)) {
-        Some(name) => Err(EngineError::File(format!("tensor {name} is not one of this model"))),
+        Some(name) => Err(EngineError::File(format!("tensor {name} does not belong to this model"))),
         None => Ok(w),
     }
 }

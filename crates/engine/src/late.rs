@@ -1,8 +1,9 @@
-//! A gradient that is formed where it shall lie in the end.
+//! Deferred weight gradients, which are computed directly into the flat gradient vector.
 //!
-//! The gradient of a fully connected layer's weight is as large as the weight; the factors that it is a product
-//! of are small if the batch is. So every shard hands these over, and the flat gradient is written once, by
-//! all threads, instead of written, added up and copied. An element is the sum over all examples, in order.
+//! A fully connected layer's weight gradient is as large as the weight, but it is the product of two factors
+//! that are small for a small batch. Each shard therefore returns the factors. All threads then write the
+//! product once, instead of writing, summing and copying one gradient per shard. Each element is summed over
+//! the examples in order.
 
 use super::buffer::Buffer;
 use super::ops::gemm::{Matrix, SparseProduct, Target, product};
@@ -10,24 +11,24 @@ use super::shards::Runner;
 use super::tensor::Tensor;
 use std::sync::OnceLock;
 
-/// The sum of the products of its terms.
+/// A matrix stored as a sum of products that have not been computed yet.
 #[derive(Debug)]
 pub(super) struct Late {
-    /// `[.., rows]` and `[.., columns]`: the first one's transpose times the second.
+    /// Pairs of `[.., rows]` and `[.., columns]` factors. Each contributes `leftᵀ · right`.
     terms: Vec<[Tensor; 2]>,
     rows: usize,
     columns: usize,
-    /// The product, if somebody wanted to look at it.
+    /// The computed matrix, cached once its values have been requested.
     formed: OnceLock<Buffer>,
 }
 
 impl Late {
-    /// Whether factors with so many terms to sum are smaller than the product.
+    /// Returns whether factors with `terms` rows take no more memory than their product.
     pub(super) fn pays([rows, columns]: [usize; 2], terms: usize) -> bool {
         terms.saturating_mul(rows + columns) <= rows * columns
     }
 
-    /// `leftᵀ · right`, of so many rows and columns.
+    /// Creates the deferred product `leftᵀ · right`, of size `rows` × `columns`.
     pub(super) fn new(left: Tensor, right: Tensor, [rows, columns]: [usize; 2]) -> Self {
         Self { terms: vec![[left, right]], rows, columns, formed: OnceLock::new() }
     }
@@ -36,7 +37,8 @@ impl Late {
         self.rows * self.columns
     }
 
-    /// The sum of both, `other`'s terms last; `None` if so many factors are larger than the product.
+    /// Returns the deferred sum, with `other`'s terms last. Returns `None` if the factors would be larger
+    /// than the product.
     pub(super) fn plus(&self, other: &Self) -> Option<Self> {
         let terms: Vec<_> = self.terms.iter().chain(&other.terms).cloned().collect();
         let all = terms.iter().map(|[_, right]| right.len() / self.columns).sum();
@@ -57,7 +59,7 @@ impl Late {
         self.formed.into_inner().unwrap_or_default()
     }
 
-    /// Overwrites `to`.
+    /// Writes the matrix to `to`, overwriting its contents.
     pub(super) fn write(&self, to: &mut [f32], runner: &Runner) {
         match self.formed.get() {
             Some(values) => to.copy_from_slice(values),

@@ -1,4 +1,4 @@
-//! Layers: a few tensors of the layout and the operation that uses them, named as in PyTorch.
+//! Layers with PyTorch's parameter names. Each registers its tensors in the layout and applies its operation.
 
 use super::layout::{Init, Layout, Params, Slot};
 use super::ops::patches::Window;
@@ -30,7 +30,7 @@ impl Linear {
         linear::linear(x, p.get(self.weight), self.bias.map(|b| p.get(b)), false)
     }
 
-    /// Applies the layer, then the rectifier.
+    /// Applies the layer followed by a ReLU.
     pub(super) fn forward_relu(&self, p: &Params, x: &Tensor) -> Result<Tensor> {
         linear::linear(x, p.get(self.weight), self.bias.map(|b| p.get(b)), true)
     }
@@ -75,7 +75,7 @@ impl Conv {
         conv::conv(x, p.get(self.weight), self.bias.map(|b| p.get(b)), self.window, false)
     }
 
-    /// Followed by the rectifier and the maximum of windows.
+    /// Applies the convolution followed by a ReLU and max pooling.
     pub(super) fn forward_relu_pooled(&self, p: &Params, x: &Tensor, pool: Window) -> Result<Tensor> {
         conv::conv_pooled(x, p.get(self.weight), self.bias.map(|b| p.get(b)), self.window, pool)
     }
@@ -102,7 +102,7 @@ impl Norm {
         norm::layer_norm(x, p.get(self.weight), p.get(self.bias))
     }
 
-    /// Normalises as `nn.GroupNorm` does, followed by the rectifier if asked for.
+    /// Normalises as `nn.GroupNorm` does, followed by a ReLU if `relu` is set.
     pub(super) fn group(&self, p: &Params, x: &Tensor, groups: usize, relu: bool) -> Result<Tensor> {
         norm::group_norm(x, p.get(self.weight), p.get(self.bias), groups, relu)
     }

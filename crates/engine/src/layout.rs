@@ -1,4 +1,4 @@
-//! Places of the tensors in the flat vector, and how each tensor begins.
+//! The position of each tensor in the flat parameter vector, and its initialisation.
 
 use super::buffer::{Buffer, Lender};
 use super::cuda::Array;
@@ -14,22 +14,22 @@ use std::collections::BTreeMap;
 pub struct TensorSpec {
     /// Path of the parameter, e.g. `layer1.0.conv1.weight`.
     pub name: String,
-    /// Extents, outermost first.
+    /// The size of each dimension, outermost first.
     pub shape: Vec<usize>,
 }
 
-/// Distribution of a fresh tensor's scalars.
+/// The distribution of a tensor's initial values.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Init {
     /// Uniform on ± the bound.
     Uniform(f32),
     /// Normal with mean 0 and this deviation.
     Normal(f32),
-    /// One value everywhere.
+    /// A constant value.
     Constant(f32),
 }
 
-/// Handle of a tensor: the order in which the layers asked for it.
+/// A handle to a tensor: its index in registration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Slot(usize);
 
@@ -45,13 +45,13 @@ impl Entry {
         self.spec.shape.iter().product()
     }
 
-    /// The orders of a convolution's filters.
+    /// Returns the filter dimensions if this is a convolution's weight.
     fn filters(&self) -> Option<Filters> {
         let [count, channels, rows, columns] = self.spec.shape[..] else { return None };
         Some(Filters { count, channels, taps: rows * columns })
     }
 
-    /// The shape in which the kernels want the tensor.
+    /// Returns the tensor's shape in the layout that the kernels use.
     fn kernel_shape(&self) -> Vec<usize> {
         match self.spec.shape[..] {
             [f, c, h, w] => vec![h, w, c, f],
@@ -60,7 +60,7 @@ impl Entry {
     }
 }
 
-/// The tensors of a model.
+/// The names, shapes and offsets of a model's tensors.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     entries: Vec<Entry>,
@@ -76,7 +76,7 @@ impl Layout {
         Slot(self.entries.len() - 1)
     }
 
-    /// Gives every tensor its place; nothing may be registered afterwards.
+    /// Assigns the tensors their offsets in name order. No tensor may be registered afterwards.
     pub(super) fn seal(&mut self) {
         let mut order: Vec<&mut Entry> = self.entries.iter_mut().collect();
         order.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
@@ -87,7 +87,7 @@ impl Layout {
         }
     }
 
-    /// Tensors of a model that is trained elsewhere, in the order that they are given in.
+    /// Creates the layout of an externally trained model, keeping the tensors in the given order.
     pub(super) fn of(tensors: &[(String, Vec<usize>)]) -> Self {
         let mut layout = Self::default();
         for (name, shape) in tensors {
@@ -108,14 +108,15 @@ impl Layout {
         self.parameters
     }
 
-    /// Lengths of the layers in the flat vector: a layer is what has its parameters' names up to the last dot.
+    /// Returns the length of each layer in the flat vector. A layer is the parameters whose names are equal
+    /// up to the last dot.
     pub(super) fn layers(&self) -> Vec<usize> {
         let length = |spec: &TensorSpec| spec.shape.iter().product::<usize>();
         let runs = self.sorted.chunk_by(|a, b| layer(&a.name) == layer(&b.name));
         runs.map(|run| run.iter().map(length).sum()).collect()
     }
 
-    /// Fresh weights; each tensor has a stream of its own, named by seed and tensor.
+    /// Samples initial weights. Each tensor has its own random stream, derived from the seed and its name.
     pub(super) fn initial(&self, seed: u64) -> Vec<f32> {
         let mut w = vec![0.0; self.parameters];
         for entry in &self.entries {
@@ -140,13 +141,13 @@ fn layer(name: &str) -> &str {
     name.rsplit_once('.').map_or("", |(layer, _)| layer)
 }
 
-/// Uniform on [-1, 1), a multiple of 2⁻²³.
+/// Samples uniformly from [-1, 1) in steps of 2⁻²³.
 fn symmetric(stream: &mut ChaCha8Rng) -> f32 {
     (stream.next_u32() >> 8) as f32 / (1u32 << 23) as f32 - 1.0
 }
 
-/// Two independent standard normal numbers (Marsaglia's polar method; `libm`, so that the bytes do not
-/// depend on the system's C library).
+/// Samples two independent standard normal values by Marsaglia's polar method. Uses `libm`, so that the
+/// result does not depend on the system's C library.
 fn normal_pair(stream: &mut ChaCha8Rng) -> (f32, f32) {
     loop {
         let x = f64::from(symmetric(stream));
@@ -164,18 +165,18 @@ fn normal_pair(stream: &mut ChaCha8Rng) -> (f32, f32) {
 pub(super) struct Params(Vec<Tensor>);
 
 impl Params {
-    /// Leaves of a graph that will be run backwards.
+    /// Loads the weights as tensors that require gradients.
     pub(super) fn tracked(layout: &Layout, w: &Lender<'_>) -> Self {
         Self::load(layout, w, Tensor::leaf)
     }
 
-    /// Constants for a forward pass.
+    /// Loads the weights as constants, for a forward pass only.
     pub(super) fn constant(layout: &Layout, w: &Lender<'_>) -> Self {
         Self::load(layout, w, Tensor::new)
     }
 
-    /// Takes weights on a device, which keep the flat vector's order there; gradients go to their places in
-    /// `gradient`, if they are wanted. `narrow` holds the same weights in bfloat16.
+    /// Creates views of weights on a GPU, which are stored in the flat vector's order. If `gradient` is
+    /// given, each tensor's gradient goes to the matching slice. `narrow` holds the same weights in bfloat16.
     pub(super) fn on_device(
         layout: &Layout,
         w: &Array,
@@ -190,7 +191,7 @@ impl Params {
         Self(layout.entries.iter().map(tensor).collect())
     }
 
-    /// Calls `f` with the place of the gradient of each parameter on a device that has none in `grads`.
+    /// Calls `f` with the GPU gradient buffer of each parameter that has no entry in `grads`.
     pub(super) fn each_without(
         &self,
         grads: &Gradients,
@@ -216,7 +217,7 @@ impl Params {
         &self.0[slot.0]
     }
 
-    /// Gradients, divided among the layers.
+    /// Groups the gradients by layer.
     pub(super) fn by_layer(&self, layout: &Layout, mut grads: Gradients) -> Vec<Gradients> {
         let mut layers: BTreeMap<&str, Vec<(Tensor, Tensor)>> = BTreeMap::new();
         for (tensor, entry) in self.0.iter().zip(&layout.entries) {
@@ -225,7 +226,7 @@ impl Params {
         layers.into_values().map(Gradients::of).collect()
     }
 
-    /// Writes gradients to their places in the flat gradient, zeros where there are none.
+    /// Writes the gradients into the flat vector, with zeros for parameters that have none.
     pub(super) fn store(&self, layout: &Layout, grads: &Gradients, flat: &mut [f32], runner: &Runner) {
         for (tensor, entry) in self.0.iter().zip(&layout.entries) {
             let flat = &mut flat[entry.offset..entry.offset + entry.len()];
@@ -241,8 +242,8 @@ impl Params {
     }
 }
 
-/// The two orders of a convolution's filters: `[count, channels, taps]` in the flat vector,
-/// `[taps, channels, count]` in the kernels.
+/// Converts a convolution's filters between the flat vector's layout, `[count, channels, taps]`, and the
+/// kernels' layout, `[taps, channels, count]`.
 #[derive(Debug, Clone, Copy)]
 struct Filters {
     count: usize,
@@ -250,11 +251,11 @@ struct Filters {
     taps: usize,
 }
 
-/// Side of the squares in which filters are transposed, for the caches.
+/// Tile size for transposing filters in a cache-friendly order.
 const SQUARE: usize = 16;
 
 impl Filters {
-    /// Calls `f` with (place in the flat vector, place in the kernels) of each element of a square.
+    /// Calls `f` with the range of filters and the range of elements in each tile.
     fn squares(self, mut f: impl FnMut(std::ops::Range<usize>, std::ops::Range<usize>)) {
         let size = self.channels * self.taps;
         for first in (0..self.count).step_by(SQUARE) {
@@ -264,7 +265,7 @@ impl Filters {
         }
     }
 
-    /// Row of the kernels' order that holds element `at` of every filter.
+    /// Returns the row of the kernel layout that holds element `at` of every filter.
     fn row(self, at: usize) -> usize {
         (at % self.taps) * self.channels + at / self.taps
     }

@@ -1,12 +1,14 @@
-//! The training engine: what does one mini-batch say about a vector of weights?
+//! The built-in training engine. It computes the loss, gradient and logits of a mini-batch for a vector of
+//! weights.
 //!
-//! Own tensors, tape and kernels: see `tape.rs` and `ops`. Everything outside sees flat `f32` vectors in which the model's
-//! tensors lie in the order of their sorted names, with PyTorch's names and layouts. Equal inputs give
-//! equal bytes on any number of threads: a batch is always cut into the same shards, a shard is
-//! computed by one thread, and shards are summed in order.
+//! Callers see only flat `f32` vectors. These hold the model's tensors in name order, with PyTorch's names
+//! and layouts.
 //!
-//! The engine is our own from the matrix kernel up: with own operations and an own tape, a tensor library
-//! would be left with allocations only.
+//! Results are bit-identical for any number of threads. A batch is always split into the same shards, each
+//! shard is computed by one thread, and the shards are summed in order.
+//!
+//! The engine has its own tensors, autodiff tape (`tape.rs`) and kernels (`ops`), down to the matrix product.
+//! With custom operations and a custom tape, a tensor library would only provide allocation.
 
 mod answers;
 mod buffer;
@@ -47,12 +49,13 @@ use std::sync::Arc;
 use tape::{Gradients, Tape};
 use tensor::Tensor;
 
-/// Measurements on a mini-batch.
+/// The loss and accuracy of a mini-batch.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Outcome {
-    /// Mean cross-entropy over the predictions, natural logarithm, or mean squared error of numbers; 0 if there are none.
+    /// The mean cross-entropy in nats, or the mean squared error for regression. It is 0 if there are no
+    /// predictions.
     pub loss: f64,
-    /// Predictions whose most likely class was the label; 0 for numbers.
+    /// Number of predictions whose most likely class is the label. Always 0 for regression.
     pub correct: u64,
     /// Number of predictions: examples, or positions of text.
     pub predictions: u64,
@@ -62,25 +65,25 @@ pub struct Outcome {
 #[derive(Debug)]
 pub struct Model {
     layout: Layout,
-    /// `None`: a bare vector that no step changes, or a model that is trained elsewhere.
+    /// `None` for a bare parameter vector that training does not change, or for an externally trained model.
     network: Option<Fitted>,
     runner: Runner,
     /// Shape of the data.
     info: DataInfo,
-    /// `None`: the CPU.
+    /// The GPU sessions, or `None` on the CPU.
     gpu: Option<Lanes>,
-    /// Weights of the classes in the training loss; none if all are 1.
+    /// The class weights of the training loss. Empty if all are 1.
     class_weights: Vec<f32>,
 }
 
 impl Model {
-    /// Fits `spec` to the data's shape; uses one thread.
+    /// Builds the model `spec` for data of the shape `info`. It uses one thread by default.
     ///
     /// # Errors
-    /// [`EngineError::Unfit`] if the model cannot take such inputs or its own keys contradict.
+    /// [`EngineError::Unfit`] if the model cannot take such inputs or its settings are inconsistent.
     pub fn new(spec: &ModelSpec, info: &DataInfo) -> Result<Self, EngineError> {
         if let ModelSpec::External(model) = spec {
-            // Its owner's process has the network; names and shapes are all that is needed here.
+            // The network runs in the user's own process, so only tensor names and shapes are needed here.
             let layout = Layout::of(&model.tensors);
             return Ok(Self {
                 layout,
@@ -98,15 +101,18 @@ impl Model {
         Ok(Self { layout, network, runner, info: info.clone(), gpu: None, class_weights: Vec::new() })
     }
 
-    /// Weighs the loss of each example in training by its class; no weights: all are 1. Such a model trains on the CPU.
+    /// Weights each example's training loss by its class. An empty list weights all classes equally. A model
+    /// with class weights trains on the CPU.
     #[must_use]
     pub fn with_class_weights(mut self, class_weights: Vec<f32>) -> Self {
         self.class_weights = class_weights;
         self
     }
 
-    /// Moves gradients, evaluations and local runs to a GPU, if one was chosen. Clipped gradients of examples stay on the
-    /// CPU, and so do models that predict a number, have class weights or have no network.
+    /// Moves gradients, evaluation and local training to the placement's GPU, if it has one.
+    ///
+    /// Per-example clipping stays on the CPU. So do regression models, models with class weights and models
+    /// without a network.
     #[must_use]
     pub fn placed(mut self, placement: &Placement) -> Self {
         let computes = self.network.as_ref().is_some_and(|(network, _)| network.is_computed());
@@ -116,7 +122,7 @@ impl Model {
         self
     }
 
-    /// Lets somebody answer for a model that is asked and not computed.
+    /// Sets the provider that a black-box model queries.
     #[must_use]
     pub fn answered_by(mut self, answers: Arc<dyn Answers>) -> Self {
         if let Some((network, _)) = &mut self.network {
@@ -125,27 +131,27 @@ impl Model {
         self
     }
 
-    /// Whoever answers for a model that is asked; `None` for those that are computed.
+    /// Returns the provider of a black-box model, or `None` for other models.
     pub fn answers(&self) -> Option<&dyn Answers> {
         self.network.as_ref().and_then(|(network, _)| network.answers())
     }
 
-    /// The GPU that it trains on.
+    /// Returns the GPU that the model trains on, if any.
     pub fn device(&self) -> Option<&Arc<Device>> {
         self.gpu.as_ref().map(Lanes::device)
     }
 
-    /// Whether it predicts a number for each example, and no class.
+    /// Returns whether this is a regression model.
     pub fn predicts_numbers(&self) -> bool {
         self.network.as_ref().is_some_and(|(_, task)| task.loss == Loss::SquaredError)
     }
 
-    /// Predictions that it makes of one example.
+    /// Returns the number of predictions per example.
     fn predictions(&self) -> usize {
         self.network.as_ref().map_or(0, |(_, task)| task.predictions())
     }
 
-    /// The number of threads that a call may use, at least 1; results do not depend on it.
+    /// Sets the number of threads that a call may use, at least 1. Results do not depend on it.
     #[must_use]
     pub fn with_threads(mut self, threads: usize) -> Self {
         self.runner = Runner::new(threads);
@@ -157,24 +163,24 @@ impl Model {
         self.runner.threads()
     }
 
-    /// Names and shapes, in the order in which the tensors lie in the flat vector.
+    /// Returns the tensors' names and shapes, in the order of the flat vector.
     pub fn tensors(&self) -> &[TensorSpec] {
         self.layout.specs()
     }
 
-    /// Name and dimensions of each tensor, in that order.
+    /// Returns each tensor's name and shape, in the order of the flat vector.
     pub fn named_shapes(&self) -> Vec<(String, Vec<usize>)> {
         self.tensors().iter().map(|spec| (spec.name.clone(), spec.shape.clone())).collect()
     }
 
-    /// Name and length of each tensor, in that order.
+    /// Returns each tensor's name and number of elements, in the order of the flat vector.
     pub fn named_lengths(&self) -> Vec<(String, usize)> {
         let length = |spec: &TensorSpec| (spec.name.clone(), spec.shape.iter().product());
         self.tensors().iter().map(length).collect()
     }
 
-    /// Lengths of the layers, in the order in which they lie in the flat vector: those of the runs of tensors
-    /// whose names agree up to the last dot.
+    /// Returns the length of each layer, in the order of the flat vector. A layer is a run of tensors whose
+    /// names are equal up to the last dot.
     pub fn layers(&self) -> Vec<usize> {
         self.layout.layers()
     }
@@ -184,16 +190,16 @@ impl Model {
         self.layout.parameters()
     }
 
-    /// Fresh weights by PyTorch's default distributions. Each tensor's numbers depend on `seed` and its
-    /// name alone.
+    /// Samples initial weights from PyTorch's default distributions. Each tensor's values depend only on
+    /// `seed` and its name.
     pub fn initial(&self, seed: u64) -> Vec<f32> {
         self.layout.initial(seed)
     }
 
-    /// Overwrites `grad` by the gradient of the mean loss at `w`.
+    /// Writes the gradient of the mean loss at `w` to `grad`.
     ///
     /// # Errors
-    /// If a length does not fit, or the batch does not suit the model (see [`EngineError`]).
+    /// If a vector has the wrong length, or the batch does not match the model (see [`EngineError`]).
     pub fn gradient(&self, w: &[f32], batch: &Batch, grad: &mut [f32]) -> Result<Outcome, EngineError> {
         self.check_length("weights", w.len())?;
         self.check_length("gradient", grad.len())?;
@@ -231,12 +237,14 @@ impl Model {
         Ok(outcome(total, predictions))
     }
 
-    /// Overwrites `sum` by `Σᵢ gᵢ · min(1, clip / ‖gᵢ‖)`, where `gᵢ` is the gradient of the mean loss over
-    /// the predictions of example `i` (Abadi et al. 2016, arXiv:1607.00133, algorithm 1, before noise); or the
-    /// same for each layer by itself.
+    /// Writes the sum of clipped per-example gradients, `Σᵢ gᵢ · min(1, clip / ‖gᵢ‖)`, to `sum`.
+    ///
+    /// `gᵢ` is the gradient of the mean loss over the predictions of example `i` (Abadi et al. 2016,
+    /// arXiv:1607.00133, algorithm 1, before noise). With per-layer clipping, the formula applies to each
+    /// layer separately.
     ///
     /// # Errors
-    /// Those of [`Model::gradient`]; [`EngineError::Clip`] if `clip` is not positive and finite.
+    /// The same as [`Model::gradient`], and [`EngineError::Clip`] if `clip` is not positive and finite.
     pub fn clipped_gradient(
         &self,
         w: &[f32],
@@ -280,18 +288,18 @@ impl Model {
         Ok(Clipped { outcome: outcome(total, predictions), norms })
     }
 
-    /// Loss and hits at `w`, forward only.
+    /// Computes the loss and accuracy at `w` with a forward pass.
     ///
     /// # Errors
-    /// Those of [`Model::gradient`].
+    /// The same as [`Model::gradient`].
     pub fn evaluate(&self, w: &[f32], batch: &Batch) -> Result<Outcome, EngineError> {
         self.forward(w, batch, &[])
     }
 
-    /// Loss that training makes small at `w`, with the weights of the classes, forward only.
+    /// Computes the training objective at `w`, including class weights, with a forward pass.
     ///
     /// # Errors
-    /// Those of [`Model::gradient`].
+    /// The same as [`Model::gradient`].
     pub fn training_loss(&self, w: &[f32], batch: &Batch) -> Result<f64, EngineError> {
         Ok(self.forward(w, batch, &self.class_weights)?.loss)
     }
@@ -318,10 +326,11 @@ impl Model {
         Ok(outcome(total, predictions))
     }
 
-    /// The network's output at `w`, row-major `predictions × classes`, or a number for each prediction.
+    /// Returns the network's output at `w`: row-major `predictions × classes`, or one value per prediction
+    /// for regression.
     ///
     /// # Errors
-    /// Those of [`Model::gradient`].
+    /// The same as [`Model::gradient`].
     pub fn logits(&self, w: &[f32], batch: &Batch) -> Result<Vec<f32>, EngineError> {
         self.check_length("weights", w.len())?;
         let Some((network, task)) = &self.network else { return Ok(Vec::new()) };

@@ -1,8 +1,8 @@
-//! Cuts a batch into shards and runs them on the model's threads.
+//! Splits a batch into shards and runs them on the model's threads.
 //!
-//! The cut depends on the batch's size alone, each shard is computed by one thread with single-threaded
-//! kernels, and results are folded in the order of the shards. Threads therefore change when a result
-//! is ready, never what it is.
+//! The split depends only on the batch size. Each shard is computed by one thread with single-threaded
+//! kernels, and the results are accumulated in shard order. The number of threads therefore affects speed but
+//! never the result.
 
 use super::EngineError;
 use super::buffer::Buffer;
@@ -15,8 +15,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Scalars from which on it is worth to divide them among threads: below it, threads that were asleep take longer
-/// to come than the work does.
+/// Minimum number of elements for which parallel work pays off. Below it, waking the threads takes longer
+/// than the work.
 const WORTH: usize = 1_024 * 1_024;
 
 /// A run of consecutive examples of a batch.
@@ -24,17 +24,17 @@ const WORTH: usize = 1_024 * 1_024;
 pub(super) struct Shard<'a> {
     /// Number of examples.
     pub(super) size: usize,
-    /// Scalars of the examples; empty for text.
+    /// The examples' dense inputs. Empty for text.
     pub(super) dense: &'a [f32],
-    /// Characters of the examples; empty unless text.
+    /// The examples' token ids. Empty unless the data is text.
     pub(super) tokens: &'a [u32],
     /// One label per prediction.
     pub(super) labels: &'a [u32],
-    /// Place of inputs and labels if not in memory; the slices are then empty.
+    /// The batch in GPU memory, if any. The slices are then empty.
     pub(super) device: Option<&'a Feed>,
 }
 
-/// Characters, and where they are.
+/// Token ids in host or GPU memory.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Characters<'a> {
     Host(&'a [u32]),
@@ -42,7 +42,7 @@ pub(super) enum Characters<'a> {
 }
 
 impl<'a> Shard<'a> {
-    /// The inputs as rows of `width`.
+    /// Returns the inputs as a matrix with rows of `width`.
     pub(super) fn rows(&self, width: usize) -> Result<Tensor, EngineError> {
         match self.device {
             Some(feed) => feed.rows(self.size, width),
@@ -50,7 +50,7 @@ impl<'a> Shard<'a> {
         }
     }
 
-    /// The characters of text.
+    /// Returns the token ids of a text shard.
     pub(super) fn characters(&self) -> Characters<'a> {
         match self.device {
             Some(feed) => Characters::Device(feed.inputs()),
@@ -71,21 +71,20 @@ impl<'a> Shard<'a> {
     }
 }
 
-/// Sizes of the shards of `batch` examples: as many shards as it takes for none to exceed `largest`,
-/// and as equal as can be.
+/// Splits `batch` examples into the fewest shards of at most `largest`, with nearly equal sizes.
 pub(super) fn sizes(batch: usize, largest: usize) -> impl Iterator<Item = usize> {
     let count = batch.div_ceil(largest);
     (0..count).map(move |i| batch * (i + 1) / count - batch * i / count)
 }
 
-/// The threads of one model.
+/// The thread pool of one model.
 #[derive(Debug)]
 pub(super) struct Runner {
-    /// `None`: the caller's thread alone.
+    /// `None` means that all work runs on the caller's thread.
     pool: Option<ThreadPool>,
 }
 
-/// Results that wait for their turn.
+/// Buffers out-of-order shard results, so that they are consumed in order.
 struct Fold<T, F> {
     next: usize,
     waiting: BTreeMap<usize, T>,
@@ -110,13 +109,16 @@ impl<T, F: FnMut(T) -> Result<(), EngineError>> Fold<T, F> {
 }
 
 impl Runner {
-    /// A runner with `threads` threads (0 counts as 1). If the system refuses threads, the caller's is
-    /// used: slower, same results.
+    /// Creates a runner with `threads` threads, treating 0 as 1. If threads cannot be spawned, it uses the
+    /// caller's thread, which is slower but gives the same results.
     pub(super) fn new(threads: usize) -> Self {
         let build = || ThreadPoolBuilder::new().num_threads(threads).thread_name(|i| format!("engine-{i}"));
         let pool = (threads > 1).then(|| build().build());
         let pool = pool.and_then(|pool| {
-            pool.inspect_err(|error| tracing::warn!(%error, "no engine threads, training on one")).ok()
+            pool.inspect_err(
+                |error| tracing::warn!(%error, "cannot start the engine's threads; training on one thread"),
+            )
+            .ok()
         });
         Self { pool }
     }
@@ -126,8 +128,8 @@ impl Runner {
         self.pool.as_ref().map_or(1, ThreadPool::current_num_threads)
     }
 
-    /// Calls `write` for parts of `to`, which is rows of `width`, with the rows that they are: on all threads if it
-    /// is worth it.
+    /// Splits `to` into blocks of rows of `width`, and calls `write` with each block and its row range. Large
+    /// outputs are written in parallel.
     pub(super) fn split(
         &self,
         to: &mut [f32],
@@ -145,7 +147,7 @@ impl Runner {
         });
     }
 
-    /// Does tasks in any order.
+    /// Runs the tasks in any order, in parallel if there is a pool.
     pub(super) fn each(&self, tasks: Vec<StepTask<'_>>) {
         let Some(pool) = &self.pool else { return OneThread.run(tasks) };
         pool.scope(|scope| {
@@ -155,7 +157,7 @@ impl Runner {
         });
     }
 
-    /// Computes `step` for every shard and `fold`s the results in the order of the shards.
+    /// Computes `step` for every shard and passes the results to `fold` in shard order.
     pub(super) fn run<T: Send>(
         &self,
         shards: Vec<Shard<'_>>,

@@ -1,7 +1,7 @@
-//! Records what a forward pass did and runs it backwards.
+//! Reverse-mode automatic differentiation with a tape.
 //!
-//! Operations are recorded through a thread-local, so that networks read like formulas and a tape
-//! stays on its thread. A gradient is moved where it can be, never added to zeros.
+//! Operations are recorded in a thread-local, so networks can be written as plain expressions and a tape
+//! stays on one thread. Gradients are moved where possible instead of being added to zeros.
 
 use super::clipped::Clip;
 use super::cuda;
@@ -14,37 +14,37 @@ thread_local! {
     static RECORDING: RefCell<Option<Vec<Step>>> = const { RefCell::new(None) };
 }
 
-/// Function of tensors, with its derivative.
+/// A differentiable function of tensors.
 pub(super) trait Operation: Debug {
-    /// The result; keeps in `self` what only the way back needs.
+    /// Computes the result, saving in `self` anything that the backward pass needs.
     fn forward(&mut self, inputs: &[&Tensor]) -> Result<Tensor>;
 
-    /// Gradients of the inputs (nothing for those that are not tracked), given that of the result.
+    /// Returns the gradient of each input, given the gradient of the result. Untracked inputs may get `None`.
     fn backward(&self, inputs: &[Tensor], result: &Tensor, gradient: Tensor) -> Result<Vec<Option<Tensor>>>;
 
-    /// The operation for operands on a device, before `forward`. `None`: there is none.
+    /// Returns the GPU implementation of this operation, if there is one. It is called before `forward`.
     fn on_device(&self) -> Option<Box<dyn Operation>> {
         None
     }
 
-    /// Does what `backward` does, but tells the parameters' gradients apart by example; the first dimension
-    /// of data is `examples`. `None`: the operation cannot.
+    /// Like `backward`, but keeps the parameter gradients separate for each example. The data's first
+    /// dimension is `examples`. Returns `None` if the operation does not support this.
     fn split(&self, _: &[Tensor], _: &Tensor, _: &Tensor, _examples: usize) -> Result<Option<Split>> {
         Ok(None)
     }
 }
 
-/// The backward pass of one operation before it is known how much each example counts.
+/// The per-example backward pass of one operation, before the clipping factors are known.
 pub(super) struct Split {
-    /// Gradient of the first input, if it is tracked; the others are parameters.
+    /// The gradient of the first input, if it is tracked. The other inputs are parameters.
     pub(super) input: Option<Tensor>,
     /// Squared norm of each example's gradient of the parameters.
     pub(super) squares: Vec<f64>,
-    /// Gradients of the parameters (the inputs after the first), each example times its factor.
+    /// Computes the parameter gradients, scaling each example's contribution by its clipping factor.
     pub(super) weighted: Weighted,
 }
 
-/// Turns the examples' factors into gradients.
+/// Computes parameter gradients from the examples' clipping factors.
 pub(super) type Weighted = Box<dyn FnOnce(&[f32]) -> Vec<Tensor>>;
 
 struct Step {
@@ -56,7 +56,7 @@ struct Step {
 /// Operations of one forward pass, in order.
 pub(super) struct Tape(Vec<Step>);
 
-/// Gradients of the leaves.
+/// The gradients of the leaf tensors.
 #[derive(Debug, Default)]
 pub(super) struct Gradients(Vec<(Tensor, Tensor)>);
 
@@ -72,7 +72,7 @@ pub(super) fn apply(operation: impl Operation + 'static, inputs: &[&Tensor]) -> 
     apply_as(operation, inputs)
 }
 
-/// Applies an operation that is known to be made for where its operands lie.
+/// Applies an operation that already matches the device of its operands.
 pub(super) fn apply_as(mut operation: Box<dyn Operation>, inputs: &[&Tensor]) -> Result<Tensor> {
     let tracked = inputs.iter().any(|input| input.tracked());
     let result = operation.forward(inputs)?.tracked_if(tracked);
@@ -88,9 +88,9 @@ pub(super) fn apply_as(mut operation: Box<dyn Operation>, inputs: &[&Tensor]) ->
 }
 
 impl Tape {
-    /// Runs `f` and keeps what it applied to tracked tensors.
+    /// Runs `f` and records the operations that it applies to tracked tensors.
     pub(super) fn record<R>(f: impl FnOnce() -> R) -> (R, Self) {
-        /// Forgets what was recorded, also if `f` panics: it may hold what was lent.
+        /// Clears the recording even if `f` panics, because it may hold borrowed buffers.
         struct End;
         impl Drop for End {
             fn drop(&mut self) {
@@ -118,9 +118,11 @@ impl Tape {
 }
 
 impl Tape {
-    /// Sum of the examples' gradients, each (or each layer of each) scaled down to norm `clip` if it is
-    /// longer, and their norms before that; `None` if an operation cannot tell examples apart. One pass: the
-    /// gradients of parameters are formed last, when norms are known (Bu et al. 2023, "book-keeping").
+    /// Returns the sum of the per-example gradients, each clipped as `clip` specifies, and their norms before
+    /// clipping. Returns `None` if an operation cannot separate the examples.
+    ///
+    /// It takes one backward pass, because parameter gradients are formed last, once the norms are known (Bu
+    /// et al. 2023, "book-keeping").
     pub(super) fn clipped(
         self,
         result: &Tensor,
@@ -158,7 +160,8 @@ impl Tape {
             };
             for (parameter, gradient) in inputs[1..].iter().zip(weighted(factors)) {
                 if found.get(parameter).is_some() {
-                    // A parameter that is used twice has a norm that is not the sum of both.
+                    // The norm for a parameter that is used twice cannot be derived from its two separate
+                    // norms.
                     return Ok(None);
                 }
                 found.add(parameter, Some(gradient))?;
@@ -174,7 +177,7 @@ pub(super) fn factor(norm: f64, clip: f64) -> f32 {
 }
 
 impl Gradients {
-    /// Takes out the gradient of one leaf alone.
+    /// Removes and returns one leaf and its gradient.
     pub(super) fn split_off(&mut self, leaf: &Tensor) -> Option<(Tensor, Tensor)> {
         self.take(leaf).map(|gradient| (leaf.clone(), gradient))
     }
@@ -189,7 +192,7 @@ impl Gradients {
         self.0.iter().map(|(_, gradient)| ops::square(gradient.values())).sum()
     }
 
-    /// Adds another one's gradients; they are moved while there are none.
+    /// Adds the gradients of `other`, or moves them if `self` is empty.
     pub(super) fn absorb(&mut self, other: Self) -> Result<()> {
         if self.0.is_empty() {
             *self = other;
@@ -198,7 +201,7 @@ impl Gradients {
         other.0.into_iter().try_for_each(|(leaf, gradient)| self.add(&leaf, Some(gradient)))
     }
 
-    /// Adds `factor` times another one's gradients of the same leaves.
+    /// Adds `factor` times the gradients of `other`.
     pub(super) fn add_scaled(&mut self, other: Self, factor: f32) -> Result<()> {
         for (leaf, gradient) in other.0 {
             let mut scaled = gradient.into_buffer();

@@ -1,4 +1,4 @@
-//! Operands of the operations: shared, immutable f32 values with a shape, in memory or on a device.
+//! Tensors: shared, immutable `f32` values with a shape, in host or GPU memory.
 
 use super::EngineError;
 use super::buffer::Buffer;
@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 pub(super) type Result<T> = std::result::Result<T, EngineError>;
 
-/// Returns an error of the kernels.
+/// Returns early with an `EngineError::Kernel`.
 macro_rules! bail {
     ($($text:tt)*) => { return Err($crate::EngineError::Kernel(format!($($text)*))) };
 }
 pub(super) use bail;
 
-/// Row-major values. A clone is the same tensor.
+/// A tensor of row-major values. Clones share the same data and identity.
 #[derive(Debug, Clone)]
 pub(super) struct Tensor(Arc<Inner>);
 
@@ -44,23 +44,23 @@ struct Inner {
 }
 
 impl Tensor {
-    /// A constant. Lengths that do not fit the shape are a mistake in the caller.
+    /// Creates a constant tensor. Panics if the number of values does not match the shape.
     pub(super) fn new(values: impl Into<Buffer>, shape: &[usize]) -> Self {
         Self::make(Storage::Host(values.into()), shape, false, false)
     }
 
-    /// Values on a device, in its layout; a parameter if the array has a place for its gradient.
+    /// Wraps an array in GPU memory. The tensor is a parameter if the array has a gradient buffer.
     pub(super) fn device(values: Array, shape: &[usize]) -> Self {
         let leaf = values.is_parameter();
         Self::make(Storage::Device(values), shape, leaf, leaf)
     }
 
-    /// Values that are formed when somebody looks at them.
+    /// Creates a tensor whose values are computed on first access.
     pub(super) fn of_late(late: Late, shape: &[usize]) -> Self {
         Self::make(Storage::Late(late), shape, false, false)
     }
 
-    /// A tensor whose gradient is wanted.
+    /// Creates a leaf tensor that requires a gradient.
     pub(super) fn leaf(values: impl Into<Buffer>, shape: &[usize]) -> Self {
         Self::make(Storage::Host(values.into()), shape, true, true)
     }
@@ -70,7 +70,7 @@ impl Tensor {
         Self(Arc::new(Inner { values, shape: shape.to_vec(), tracked, leaf }))
     }
 
-    /// Marks the tensor as tracked, as the result of tracked operands is, or as not tracked.
+    /// Sets whether the tensor is tracked. The result of an operation is tracked if any operand is.
     pub(super) fn tracked_if(self, tracked: bool) -> Self {
         let mut inner = self.0;
         if inner.tracked != tracked {
@@ -87,25 +87,25 @@ impl Tensor {
         Self(inner)
     }
 
-    /// Whether a gradient is wanted.
+    /// Returns whether the tensor requires a gradient.
     pub(super) fn tracked(&self) -> bool {
         self.0.tracked
     }
 
-    /// Whether it is a parameter.
+    /// Returns whether the tensor is a parameter.
     pub(super) fn is_leaf(&self) -> bool {
         self.0.leaf
     }
 
-    /// Whether both are one and the same.
+    /// Returns whether both handles refer to the same tensor.
     pub(super) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// All values.
+    /// Returns the values in host memory.
     ///
     /// # Panics
-    /// If they lie on a device: `apply` gives those to operations of the device alone.
+    /// If the tensor is on a GPU. `apply` passes such tensors only to GPU operations.
     pub(super) fn values(&self) -> &[f32] {
         match &self.0.values {
             Storage::Host(values) => values,
@@ -114,12 +114,12 @@ impl Tensor {
         }
     }
 
-    /// Whether the values lie on a device.
+    /// Returns whether the tensor is in GPU memory.
     pub(super) fn is_on_device(&self) -> bool {
         matches!(self.0.values, Storage::Device(_))
     }
 
-    /// The values on a device.
+    /// Returns the GPU array, or an error if the tensor is in host memory.
     pub(super) fn array(&self) -> Result<&Array> {
         match &self.0.values {
             Storage::Device(array) => Ok(array),
@@ -127,7 +127,7 @@ impl Tensor {
         }
     }
 
-    /// Factors of the values, if they are formed late.
+    /// Returns the deferred product, if the tensor is stored as one.
     pub(super) fn late(&self) -> Option<&Late> {
         match &self.0.values {
             Storage::Late(late) => Some(late),
@@ -135,7 +135,7 @@ impl Tensor {
         }
     }
 
-    /// The values to be changed: in place if nobody else has them.
+    /// Returns the values as a mutable buffer, copying them only if the tensor is shared.
     pub(super) fn into_buffer(self) -> Buffer {
         match Arc::try_unwrap(self.0) {
             Ok(Inner { values: Storage::Host(values), .. }) => values,
@@ -150,16 +150,16 @@ impl Tensor {
         self.0.values.len()
     }
 
-    /// Extents, outermost first.
+    /// Returns the size of each dimension, outermost first.
     pub(super) fn shape(&self) -> &[usize] {
         &self.0.shape
     }
 
-    /// The extents of a tensor of `N` dimensions.
+    /// Returns the shape as an array, or an error if the tensor does not have `N` dimensions.
     pub(super) fn dims<const N: usize>(&self) -> Result<[usize; N]> {
         match self.shape().try_into() {
             Ok(dims) => Ok(dims),
-            Err(_) => bail!("shape {:?} has not {N} dimensions", self.shape()),
+            Err(_) => bail!("shape {:?} does not have {N} dimensions", self.shape()),
         }
     }
 }

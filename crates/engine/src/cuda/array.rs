@@ -1,4 +1,4 @@
-//! Values on a device.
+//! Arrays in GPU memory, and a pool for scratch allocations.
 
 use super::device::DeviceError;
 use super::lane::Lane;
@@ -7,12 +7,12 @@ use cudarc::driver::{CudaContext, result};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Scratch memory comes in multiples of this; arrays are aligned to it.
+/// Allocation granularity and alignment, in bytes.
 const GRAIN: usize = 512;
-/// Elements that the kernels' 32-bit indices reach.
+/// Limit on the length of an array, because the kernels use 32-bit indices.
 const ELEMENTS_MAX: usize = 1 << 31;
 
-/// Scratch memory that waits, by its size.
+/// Free scratch allocations, by size.
 #[derive(Debug)]
 pub(super) struct Pool {
     context: Arc<CudaContext>,
@@ -37,13 +37,13 @@ impl Drop for Pool {
 #[allow(unsafe_code, reason = "memory by address")]
 fn free(context: &CudaContext, pointer: u64) {
     if context.bind_to_thread().is_ok() {
-        // SAFETY: allocated by `Memory::fresh`, freed once; the driver waits for work that uses it. A
-        // failure leaves nothing to do.
+        // SAFETY: the pointer came from `Memory::fresh` and is freed once. The driver waits for work that
+        // uses it. A failure here cannot be handled.
         let _ = unsafe { result::free_sync(pointer) };
     }
 }
 
-/// A piece of a device's memory.
+/// One allocation of GPU memory.
 #[derive(Debug)]
 pub(super) struct Memory {
     pool: Arc<Pool>,
@@ -94,14 +94,14 @@ impl Drop for Memory {
     }
 }
 
-/// Place of a parameter's gradient, and its copy in bfloat16.
+/// The extra storage of a parameter: its gradient and its bfloat16 copy.
 #[derive(Debug)]
 struct Leaf {
     gradient: Option<Array>,
     narrow: Option<Array>,
 }
 
-/// Equal values side by side on a device. A clone is the same memory.
+/// A contiguous array in GPU memory. Clones share the same memory.
 #[derive(Debug, Clone)]
 pub(crate) struct Array {
     lane: Arc<Lane>,
@@ -135,28 +135,28 @@ impl Array {
         Self::of::<T>(lane, length, |bytes| Memory::fresh(pool, bytes))
     }
 
-    /// `length` elements from `offset` on.
+    /// Returns a view of `length` elements starting at `offset`.
     pub(crate) fn part(&self, offset: usize, length: usize) -> Self {
         assert!(offset + length <= self.length, "a part beyond the end");
         Self { offset: self.offset + offset, length, leaf: None, ..self.clone() }
     }
 
-    /// Turns the array into a parameter; without a place for its gradient none is wanted.
+    /// Marks the array as a parameter. If `gradient` is `None`, no gradient is computed for it.
     pub(crate) fn with_leaf(self, gradient: Option<Self>, narrow: Option<Self>) -> Self {
         Self { leaf: Some(Arc::new(Leaf { gradient, narrow })), ..self }
     }
 
-    /// Place of its gradient, if it is a parameter whose gradient is wanted.
+    /// Returns the array that receives this parameter's gradient, if it has one.
     pub(crate) fn gradient(&self) -> Option<&Self> {
         self.leaf.as_ref()?.gradient.as_ref()
     }
 
-    /// Whether it is a parameter whose gradient is wanted.
+    /// Returns whether this is a parameter that requires a gradient.
     pub(crate) fn is_parameter(&self) -> bool {
         self.gradient().is_some()
     }
 
-    /// Copy in bfloat16, if it is a parameter that has one.
+    /// Returns the parameter's bfloat16 copy, if it has one.
     pub(super) fn narrow(&self) -> Option<&Self> {
         self.leaf.as_ref()?.narrow.as_ref()
     }
@@ -173,7 +173,7 @@ impl Array {
         self.length == 0
     }
 
-    /// Bytes of an element.
+    /// Returns the size of an element in bytes.
     pub(super) fn size(&self) -> usize {
         self.size
     }

@@ -1,7 +1,7 @@
-//! Compiled kernels on disk, so that a machine compiles them once.
+//! A disk cache of compiled kernels, so that each machine compiles them only once.
 //!
-//! A file is named by the digest of all that its content follows from, and begins with the digest of that
-//! content. What cannot be read is compiled again, what cannot be written is a warning.
+//! A file is named by the hash of all compilation inputs, and starts with the hash of its content. An
+//! unreadable or corrupt file is recompiled. A failure to write is only a warning.
 
 use super::device::DeviceError;
 use std::io::Write;
@@ -17,7 +17,7 @@ pub fn default_folder() -> Option<PathBuf> {
     base.map(|base| base.join("starling").join("kernels"))
 }
 
-/// The file's name for `parts`: all that the code follows from.
+/// Returns the cache file name for the compilation inputs `parts`.
 pub(super) fn key(name: &str, parts: &[&str]) -> String {
     let mut hasher = blake3::Hasher::new();
     for part in parts {
@@ -26,10 +26,10 @@ pub(super) fn key(name: &str, parts: &[&str]) -> String {
     format!("{name}-{}.cubin", &hasher.finalize().to_hex()[..32])
 }
 
-/// Reads the code that the folder holds under `key`, or compiles it and keeps it there.
+/// Returns the code cached in `folder` under `key`, or compiles and caches it.
 ///
 /// # Errors
-/// Those of `compile`.
+/// If `compile` fails.
 pub(super) fn cached(
     folder: Option<&Path>,
     key: &str,
@@ -43,11 +43,11 @@ pub(super) fn cached(
         {
             return Ok(code.to_vec());
         }
-        tracing::warn!(file = %path.display(), "damaged; the kernels are compiled again");
+        tracing::warn!(file = %path.display(), "the kernel cache file is corrupt; recompiling");
     }
     let code = compile()?;
     if let Err(error) = write(folder, &path, &code) {
-        tracing::warn!(folder = %folder.display(), %error, "compiled kernels cannot be kept");
+        tracing::warn!(folder = %folder.display(), %error, "cannot cache the compiled kernels");
     }
     Ok(code)
 }

@@ -1,7 +1,7 @@
-//! The last part of a local step on a GPU, without a network: from a given gradient to the weights.
+//! Runs only the weight update of a local step on a GPU, from a given gradient and without a network.
 //!
-//! It lets `starling bench kernels` time and check the kernels of `steps.cu` apart from a model's. Each step is the
-//! first one for Adam's corrections, and what follows the descent (a threshold, frozen parts) is left out.
+//! `starling bench kernels` uses it to time and check the kernels of `steps.cu` in isolation. Adam's bias
+//! correction treats every step as the first. Post-processing (thresholding and frozen ranges) is skipped.
 
 use super::array::Array;
 use super::device::Device;
@@ -12,7 +12,7 @@ use super::steps::Shape;
 use crate::EngineError;
 use algorithms::local::{LocalPlan, StepSize};
 
-/// Weights on a GPU that descend along one gradient. Calls return before their work is done.
+/// Weights on a GPU that are repeatedly updated with one fixed gradient. Calls are asynchronous.
 #[derive(Debug)]
 pub struct Descent {
     session: Session,
@@ -22,10 +22,10 @@ pub struct Descent {
 }
 
 impl Descent {
-    /// Brings weights, gradient and the vectors of a plan to the GPU.
+    /// Uploads the weights, the gradient and the plan's vectors to the GPU.
     ///
     /// # Errors
-    /// Fails if the lengths differ, a library is missing or there is no memory.
+    /// Fails if the lengths differ, a library is missing or the GPU is out of memory.
     pub fn new(
         device: &Device,
         start: &[f32],
@@ -45,34 +45,34 @@ impl Descent {
         Ok(Self { session, shape, spare })
     }
 
-    /// Asks for a step.
+    /// Enqueues one update step.
     ///
     /// # Errors
-    /// Those of the driver.
+    /// If the driver fails.
     pub fn step(&self) -> Result<(), EngineError> {
         self.session.descend(self.shape)
     }
 
-    /// Asks for a copy of the weights within the GPU's memory.
+    /// Enqueues a copy of the weights within GPU memory.
     ///
     /// # Errors
-    /// Those of the driver.
+    /// If the driver fails.
     pub fn copy(&self) -> Result<(), EngineError> {
         self.session.lane.copy(&self.spare, &self.session.weights)
     }
 
-    /// Waits until all is done that was asked for.
+    /// Waits for all enqueued work to finish.
     ///
     /// # Errors
-    /// Those of the driver.
+    /// If the driver fails.
     pub fn wait(&self) -> Result<(), EngineError> {
         self.session.lane.wait()
     }
 
-    /// The weights after the steps so far.
+    /// Downloads the current weights.
     ///
     /// # Errors
-    /// Those of the driver.
+    /// If the driver fails.
     pub fn weights(&self) -> Result<Vec<f32>, EngineError> {
         let mut weights = vec![0.0; self.session.weights.len()];
         self.session.lane.download(&mut weights, &self.session.weights)?;

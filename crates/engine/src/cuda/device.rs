@@ -1,4 +1,4 @@
-//! One GPU: its context, a stream of work and the modules that were loaded into it.
+//! Opens a GPU and holds its CUDA context and loaded kernel modules.
 
 use super::{cache, gpus, library::CUBLAS, nvrtc};
 use cudarc::driver::{CudaContext, CudaModule, DriverError, result, sys};
@@ -7,19 +7,19 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Why a GPU cannot be used, or failed.
+/// An error from opening or using a GPU.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    /// The CUDA driver is missing, too old, sees no GPU or refuses.
+    /// The CUDA driver is missing, is too old, finds no GPU or returned an error.
     #[error("{0}")]
     Driver(String),
-    /// No GPU has this number.
-    #[error("there is no GPU {0}: `starling worker devices` lists those there are")]
+    /// No GPU has this index.
+    #[error("there is no GPU {0}: `starling worker devices` lists the available GPUs")]
     Missing(usize),
-    /// A library beside the driver is missing, too old or refuses.
+    /// A CUDA library other than the driver is missing, is too old or returned an error.
     #[error("{0}")]
     Library(String),
-    /// The compiler refuses a kernel; its log.
+    /// A kernel failed to compile. Holds the compiler's log.
     #[error("{0}")]
     Compiler(String),
 }
@@ -28,13 +28,13 @@ impl From<DriverError> for DeviceError {
     fn from(error: DriverError) -> Self {
         let name = error.error_name().map_or("an unknown error".into(), |name| name.to_string_lossy());
         let text = error.error_string().map_or("".into(), |text| text.to_string_lossy());
-        Self::Driver(format!("the CUDA driver refuses: {name}: {text}"))
+        Self::Driver(format!("the CUDA driver failed: {name}: {text}"))
     }
 }
 
-/// A GPU that is open.
+/// An open GPU.
 ///
-/// Memory is to be used on the stream that it was allocated on; what another stream shall see needs a wait between.
+/// Memory must be used on the stream that allocated it. Synchronise before another stream reads it.
 #[derive(Debug)]
 pub struct Device {
     context: Arc<CudaContext>,
@@ -46,11 +46,11 @@ pub struct Device {
 }
 
 impl Device {
-    /// Opens the GPU with this number. Compiled kernels are kept in `folder`, if one is given (see
+    /// Opens the GPU with index `ordinal`. Compiled kernels are cached in `folder`, if one is given (see
     /// [`cache::default_folder`]).
     ///
     /// # Errors
-    /// Says what is missing, and what to do.
+    /// Explains what is missing and how to fix it.
     pub fn open(ordinal: usize, folder: Option<PathBuf>) -> Result<Arc<Self>, DeviceError> {
         let gpu = gpus()?.into_iter().nth(ordinal).ok_or(DeviceError::Missing(ordinal))?;
         let compiler = nvrtc::Compiler::open()?;
@@ -68,20 +68,21 @@ impl Device {
         }))
     }
 
-    /// Name that the driver gives.
+    /// Returns the GPU's name as reported by the driver.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The context, for streams.
+    /// Returns the CUDA context, from which streams are created.
     pub fn context(&self) -> &Arc<CudaContext> {
         &self.context
     }
 
-    /// The kernels of `source`, compiled for this GPU unless memory or disk has them.
+    /// Returns the kernels of `source`, compiling them for this GPU unless they are cached in memory or on
+    /// disk.
     ///
     /// # Errors
-    /// The compiler's log, or what the driver says.
+    /// The compiler's log, or the driver's error.
     pub fn module(&self, source: &nvrtc::Source) -> Result<Arc<CudaModule>, DeviceError> {
         let (major, minor) = self.capability;
         let of = format!("sm_{major}{minor}");
@@ -100,20 +101,20 @@ impl Device {
     }
 }
 
-/// cuBLAS, if it can be opened; it stays open, so that cudarc finds it.
+/// Loads cuBLAS and returns its path. The library stays loaded, so that cudarc finds it.
 ///
 /// # Errors
-/// Says what is missing, and what to install.
+/// Explains what is missing and what to install.
 pub fn cublas() -> Result<PathBuf, DeviceError> {
     let (library, path) = CUBLAS.open()?;
     std::mem::forget(library);
     Ok(path)
 }
 
-/// Lets threads sleep while they wait, so that they take no core from those that work.
+/// Makes threads block instead of spin while they wait for the GPU, which frees their cores for other work.
 #[allow(unsafe_code, reason = "the driver's version has no safe form")]
 fn sleep_in_waits(context: &CudaContext) -> Result<(), DeviceError> {
-    /// The first driver that takes a context's flags when it is there.
+    /// The first driver version that can change the flags of an active context.
     const SINCE: i32 = 12_010;
     let mut version = 0;
     // SAFETY: the driver writes a number to a live local.
@@ -124,7 +125,8 @@ fn sleep_in_waits(context: &CudaContext) -> Result<(), DeviceError> {
     Ok(())
 }
 
-/// Freed memory stays with the process instead of going back to the driver at each synchronisation.
+/// Keeps freed GPU memory in the process's pool instead of returning it to the driver at each
+/// synchronisation.
 #[allow(unsafe_code, reason = "the driver's pools have no safe form")]
 fn keep_memory(context: &CudaContext) -> Result<(), DeviceError> {
     if !context.has_async_alloc() {
@@ -140,9 +142,9 @@ fn keep_memory(context: &CudaContext) -> Result<(), DeviceError> {
     Ok(())
 }
 
-/// Turns off cudarc's events for each vector, which cost more than many a kernel.
+/// Disables cudarc's per-allocation event tracking, which costs more than many kernels.
 #[allow(unsafe_code, reason = "the promise that cudarc wants")]
 fn own_streams(context: &CudaContext) {
-    // SAFETY: memory is used on the stream it was allocated on, as `Device` says.
+    // SAFETY: memory is used only on the stream that allocated it, as documented on `Device`.
     unsafe { context.disable_event_tracking() };
 }

@@ -1,4 +1,4 @@
-//! Examples that lie on a device, and the batch that a step takes of them.
+//! Keeps a data set in GPU memory and gathers each step's batch from it.
 
 use super::array::Array;
 use super::lane::{Lane, args};
@@ -9,15 +9,15 @@ use data::resident::{DatasetParts, Store, tables};
 use data::{Batch, DataInfo, Dataset, Inputs};
 use std::sync::Arc;
 
-/// Integers of a record, as in `steps.cu`.
+/// Number of integers per record. Must match `steps.cu`.
 const RECORD: usize = 5;
 
-/// Records from which batches are made, one for each example.
+/// The row, label, flip and shift of each example in a sequence of batches.
 #[derive(Debug, Default)]
 pub(crate) struct Records(Vec<i32>);
 
 impl Records {
-    /// Appends a batch of `examples`; draws what [`Dataset::batch`] draws.
+    /// Appends the records of one batch. Consumes the same random numbers as [`Dataset::batch`].
     pub(crate) fn push(&mut self, examples: &Dataset, indices: &[usize], augment: Option<&mut data::Rng>) {
         for (row, label, pose) in examples.records(indices, augment) {
             let shift = [pose.shift.0 as i32, pose.shift.1 as i32];
@@ -25,7 +25,7 @@ impl Records {
         }
     }
 
-    /// The examples of `batch` in their order.
+    /// Creates records for the examples of `batch` in order, without augmentation.
     pub(super) fn of_batch(batch: &Batch) -> Self {
         let label =
             |row: usize| if let Inputs::Dense(_) = batch.inputs { batch.labels[row] as i32 } else { 0 };
@@ -42,19 +42,19 @@ impl Records {
     }
 }
 
-/// Memory for the records of so many examples.
+/// Allocates GPU memory for `examples` records.
 pub(super) fn records_memory(lane: &Arc<Lane>, examples: usize) -> Result<Array, EngineError> {
     lane.fresh::<i32>(examples * RECORD)
 }
 
-/// Examples on a device.
+/// A data set in GPU memory.
 #[derive(Debug)]
 pub(super) enum Resident {
-    /// Bytes, and the value of each by channel.
+    /// Pixel bytes, with a normalisation lookup table for each channel.
     Pixels { bytes: Array, tables: Array, sides: [usize; 3] },
-    /// Numbers, and what they are shifted and scaled by.
+    /// Float values, with their mean and standard deviation if they still need normalising.
     Numbers { values: Array, normalisation: Option<(Array, Array)>, channels: usize, inner: usize },
-    /// Characters, what follows each, and where sequences begin.
+    /// Token ids, the target of each token, and the start of each sequence.
     Text { characters: Array, following: Array, starts: Array, length: usize },
 }
 
@@ -65,7 +65,7 @@ fn filled<T: Pod>(lane: &Arc<Lane>, values: &[T]) -> Result<Array, EngineError> 
 }
 
 impl Resident {
-    /// All examples of a data set.
+    /// Uploads all examples of a data set.
     pub(super) fn of(lane: &Arc<Lane>, parts: &DatasetParts) -> Result<Self, EngineError> {
         let normalisation = &parts.normalisation;
         let resident = match &parts.store {
@@ -88,12 +88,12 @@ impl Resident {
                 Self::Text { characters, following, starts: filled(lane, starts)?, length: *sequence }
             }
         };
-        // Other lanes will read it.
+        // Finish the upload before other streams read the data.
         lane.wait()?;
         Ok(resident)
     }
 
-    /// One batch as it is.
+    /// Uploads one batch that is already normalised.
     pub(super) fn of_batch(lane: &Arc<Lane>, batch: &Batch, info: &DataInfo) -> Result<Self, EngineError> {
         match &batch.inputs {
             Inputs::Dense(values) => {
@@ -112,7 +112,7 @@ impl Resident {
     }
 }
 
-/// The inputs and labels of the present batch.
+/// The inputs and labels of the current batch, in GPU memory.
 #[derive(Debug)]
 pub(crate) struct Feed {
     inputs: Array,
@@ -122,7 +122,7 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
-    /// Memory for a batch of `size`.
+    /// Allocates memory for a batch of `size` examples.
     pub(super) fn new(lane: &Arc<Lane>, of: &Resident, size: usize) -> Result<Self, EngineError> {
         let (inputs, labels, channels) = match of {
             Resident::Pixels { sides, .. } => {
@@ -136,7 +136,7 @@ impl Feed {
         Ok(Self { inputs, labels: lane.fresh::<u32>(labels)?, size, channels })
     }
 
-    /// Asks for the batch at the present state.
+    /// Enqueues a kernel that gathers the batch for the current step in `state`.
     pub(super) fn gather(&self, of: &Resident, records: &Array, state: &Array) -> Result<(), EngineError> {
         let Self { inputs, labels, size, .. } = self;
         let lane = inputs.lane();
@@ -163,7 +163,7 @@ impl Feed {
         }
     }
 
-    /// Images [channels, batch, inner], or characters.
+    /// Returns the inputs: images as [channels, batch, inner], or token ids.
     pub(crate) fn inputs(&self) -> &Array {
         &self.inputs
     }
@@ -177,7 +177,7 @@ impl Feed {
         self.size
     }
 
-    /// The inputs as rows of `width`.
+    /// Returns the inputs as a `size` × `width` matrix.
     pub(crate) fn rows(&self, size: usize, width: usize) -> Result<Tensor, EngineError> {
         let x = &self.inputs;
         let shape = [size, width];

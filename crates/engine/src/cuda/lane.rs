@@ -1,9 +1,11 @@
-//! A stream of a GPU with what training needs on it: kernels, matrix products, memory that is used again.
+//! A lane is a CUDA stream with everything that training needs: kernels, a cuBLAS handle and a scratch memory
+//! pool.
 //!
-//! A lane works in the order in which it is asked, one thread at a time; several lanes share a GPU. Memory
-//! of a step (`scratch`) goes back to the lane's pool when dropped, and whoever is asked next may overwrite
-//! it: what is asked later runs later. A captured step therefore finds its addresses valid as long as the
-//! lane lives; what must outlast a step is `fresh`.
+//! A lane runs work in submission order and is used by one thread at a time. Several lanes share a GPU.
+//!
+//! `scratch` memory returns to the lane's pool when dropped. Later work may overwrite it, which is safe
+//! because that work also runs later. The addresses in a captured graph therefore stay valid for the lifetime
+//! of the lane. Data that must outlive a step is allocated with `fresh`.
 
 use super::array::{Array, Memory, Pool};
 use super::device::{Device, DeviceError, cublas};
@@ -31,11 +33,11 @@ pub(super) const KERNELS: Source = Source {
     ),
 };
 
-/// Threads of a block, as in `common.cuh`.
+/// Number of threads per block. Must match `common.cuh`.
 pub(super) const THREADS: usize = 256;
-/// Blocks of a kernel that loops.
+/// Maximum number of blocks for a kernel with a grid-stride loop.
 const BLOCKS: usize = 4_096;
-/// Bytes that cuBLAS may use, what NVIDIA advises for Hopper.
+/// Size of the cuBLAS workspace in bytes, as NVIDIA recommends for Hopper.
 const WORKSPACE: usize = 32 << 20;
 
 /// An argument of a kernel.
@@ -59,7 +61,7 @@ impl From<Option<&Array>> for Arg {
 }
 
 impl From<usize> for Arg {
-    /// Sizes are checked where arrays are made.
+    /// The cast cannot truncate, because array sizes are checked at allocation.
     fn from(word: usize) -> Self {
         Self::Word(word as u32)
     }
@@ -77,13 +79,13 @@ impl From<f32> for Arg {
     }
 }
 
-/// The arguments of a kernel from mixed values.
+/// Builds a kernel's argument list from values of mixed types.
 macro_rules! args {
     ($($value:expr),* $(,)?) => { &[$($crate::cuda::lane::Arg::from($value)),*] };
 }
 pub(super) use args;
 
-/// A stream of a GPU.
+/// A CUDA stream with its kernels, cuBLAS handle and scratch memory.
 pub(crate) struct Lane {
     pub(super) stream: Arc<CudaStream>,
     module: Arc<CudaModule>,
@@ -110,7 +112,8 @@ unsafe impl Sync for Handle {}
 impl Drop for Handle {
     #[allow(unsafe_code, reason = "the handle is destroyed once")]
     fn drop(&mut self) {
-        // SAFETY: made by `create_handle`, never destroyed before. A failure leaves nothing to do.
+        // SAFETY: the handle came from `create_handle` and is destroyed only here. A failure cannot be
+        // handled.
         let _ = unsafe { blas::destroy_handle(self.0) };
     }
 }
@@ -122,12 +125,14 @@ impl std::fmt::Debug for Lane {
 }
 
 pub(super) fn blas_error(error: blas::CublasError) -> DeviceError {
-    DeviceError::Library(format!("cuBLAS refuses: {:?}", error.0))
+    DeviceError::Library(format!("cuBLAS failed: {:?}", error.0))
 }
 
 impl Lane {
+    /// Creates a stream on `device` and loads the training kernels.
+    ///
     /// # Errors
-    /// If a library is missing or the GPU refuses.
+    /// If a library is missing or the driver fails.
     #[allow(unsafe_code, reason = "cuBLAS has no safe form for a workspace")]
     pub(super) fn new(device: &Device, precision: Precision) -> Result<Arc<Self>, DeviceError> {
         cublas()?;
@@ -155,12 +160,12 @@ impl Lane {
         self.precision
     }
 
-    /// `length` values of any content, for this step.
+    /// Allocates `length` uninitialised values for use within one step.
     pub(super) fn scratch<T>(self: &Arc<Self>, length: usize) -> Result<Array, EngineError> {
         Array::scratch::<T>(self, &self.pool, length)
     }
 
-    /// `length` zeros that nobody else will use.
+    /// Allocates `length` zeros outside the scratch pool.
     pub(super) fn fresh<T>(self: &Arc<Self>, length: usize) -> Result<Array, EngineError> {
         let array = Array::fresh::<T>(self, &self.pool, length)?;
         self.clear(&array)?;
@@ -177,12 +182,12 @@ impl Lane {
         Ok(function)
     }
 
-    /// A kernel that loops over `n` elements.
+    /// Launches a kernel that loops over `n` elements.
     pub(super) fn each(&self, name: &'static str, n: usize, args: &[Arg]) -> Result<(), EngineError> {
         self.grid(name, n.div_ceil(THREADS).clamp(1, BLOCKS), 1, args)
     }
 
-    /// A kernel on `x` times `y` blocks of [`THREADS`] threads.
+    /// Launches a kernel on a grid of `x` × `y` blocks of [`THREADS`] threads.
     #[allow(unsafe_code, reason = "kernels are launched by address")]
     pub(super) fn grid(
         &self,
@@ -205,8 +210,8 @@ impl Lane {
             block_dim: (THREADS as u32, 1, 1),
             shared_mem_bytes: 0,
         };
-        // SAFETY: number and types of the arguments are those of the kernel, and their arrays as long as it
-        // goes: each caller, checked against the CPU's operations (`check.rs`).
+        // SAFETY: each caller passes the number and types of arguments that the kernel expects, with arrays
+        // that are long enough. The `check` module verifies this against the CPU operations.
         unsafe { launch.launch(config) }.map_err(DeviceError::from)?;
         Ok(())
     }
@@ -215,38 +220,38 @@ impl Lane {
     #[allow(unsafe_code, reason = "memory by address")]
     pub(super) fn clear(&self, array: &Array) -> Result<(), EngineError> {
         self.stream.context().bind_to_thread().map_err(DeviceError::from)?;
-        // SAFETY: the array is alive and so long.
+        // SAFETY: the array is alive and has `array.bytes()` bytes.
         unsafe { result::memset_d8_async(array.pointer(), 0, array.bytes(), self.stream.cu_stream()) }
             .map_err(DeviceError::from)?;
         Ok(())
     }
 
-    /// Copies to the front of an array.
+    /// Copies `values` from the host to the start of `array`.
     pub(super) fn upload<T: Pod>(&self, array: &Array, values: &[T]) -> Result<(), EngineError> {
         assert!(size_of_val(values) <= array.bytes(), "upload: longer than the array");
         if !Staging::suits(size_of_val(values)) {
             return self.put(array, values);
         }
         let mut staging = self.staging.lock().unwrap_or_else(PoisonError::into_inner);
-        // Values that were staged before must have left.
+        // Wait until the previous upload has finished with the staging buffer.
         self.wait()?;
         let room = staging.room::<T>(values.len())?;
         room.copy_from_slice(values);
         self.put(array, room)
     }
 
-    /// Asks for a copy; pinned values must stay until it is done.
+    /// Enqueues a copy to the GPU. Pinned `values` must stay unchanged until it completes.
     #[allow(unsafe_code, reason = "memory by address")]
     fn put<T>(&self, array: &Array, values: &[T]) -> Result<(), EngineError> {
         self.stream.context().bind_to_thread().map_err(DeviceError::from)?;
-        // SAFETY: the array is alive and long enough; from pageable memory the copy has left `values` when
-        // the call returns, and staged values stay until the next wait.
+        // SAFETY: the array is alive and long enough. Pageable `values` have been read when the call returns,
+        // and staged values stay unchanged until the next wait.
         unsafe { result::memcpy_htod_async(array.pointer(), values, self.stream.cu_stream()) }
             .map_err(DeviceError::from)?;
         Ok(())
     }
 
-    /// Copies one array over another of its length.
+    /// Enqueues a copy between two arrays of equal size.
     #[allow(unsafe_code, reason = "memory by address")]
     pub(super) fn copy(&self, to: &Array, from: &Array) -> Result<(), EngineError> {
         assert!(to.bytes() == from.bytes(), "copy: lengths differ");
@@ -259,7 +264,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Waits, and copies the front of an array.
+    /// Waits for pending work and copies the start of `array` to the host.
     pub(super) fn download<T: Pod>(&self, values: &mut [T], array: &Array) -> Result<(), EngineError> {
         assert!(size_of_val(values) <= array.bytes(), "download: longer than the array");
         if !Staging::suits(size_of_val(values)) {
@@ -282,17 +287,17 @@ impl Lane {
         self.wait()
     }
 
-    /// Waits until all is done that was asked for.
+    /// Waits for all enqueued work to finish.
     pub(super) fn wait(&self) -> Result<(), EngineError> {
         Ok(self.stream.synchronize().map_err(DeviceError::from)?)
     }
 
-    /// Captures what `f` asks for as one graph, which is not done yet.
+    /// Captures the work that `f` enqueues as a CUDA graph, without running it.
     pub(super) fn capture(
         &self,
         f: impl FnOnce() -> Result<(), EngineError>,
     ) -> Result<CudaGraph, EngineError> {
-        // Relaxed: other lanes may allocate meanwhile.
+        // Relaxed mode lets other lanes allocate during the capture.
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED;
         self.stream.begin_capture(mode).map_err(DeviceError::from)?;
         let asked = f();

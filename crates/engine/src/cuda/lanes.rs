@@ -13,10 +13,10 @@ use data::{Batch, Dataset, Rng};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Examples in a batch of an evaluation.
+/// Batch size for evaluation.
 const EVALUATION_BATCH: usize = 512;
 
-/// The lanes of a GPU for one model: as many as threads have called at a time.
+/// A model's pool of GPU sessions, with one for each concurrent caller.
 #[derive(Debug)]
 pub(crate) struct Lanes {
     idle: Mutex<Vec<Session>>,
@@ -33,19 +33,19 @@ pub struct Batches {
 }
 
 impl Batches {
-    /// Appends one; draws what [`Dataset::batch`] draws.
+    /// Appends a batch. Consumes the same random numbers as [`Dataset::batch`].
     pub fn push(&mut self, examples: &Dataset, indices: &[usize], augment: Option<&mut Rng>) {
         self.records.push(examples, indices, augment);
         self.sizes.push(indices.len());
     }
 }
 
-/// A local run on a device.
+/// The inputs of a local training run on a GPU.
 #[derive(Debug)]
 pub struct DeviceJob<'a> {
     /// Data set of the batches.
     pub examples: &'a Dataset,
-    /// The received model.
+    /// The model weights received from the server.
     pub model: &'a Vector,
     /// How a step differs from plain SGD.
     pub plan: &'a LocalPlan,
@@ -53,7 +53,8 @@ pub struct DeviceJob<'a> {
     pub size: StepSize,
     /// Batches to train on, step by step.
     pub batches: Batches,
-    /// Step by step instead of by captured graphs: for checks, the results are the same.
+    /// Whether to launch each kernel directly instead of replaying CUDA graphs. It is used for checks and
+    /// gives the same results.
     pub eager: bool,
 }
 
@@ -61,7 +62,7 @@ pub struct DeviceJob<'a> {
 pub type DeviceRun = (LocalRun, Vec<f64>);
 
 impl Lanes {
-    /// `None`: the placement is the CPU.
+    /// Creates an empty pool. Returns `None` if the placement is the CPU.
     pub(crate) fn new(placement: &Placement) -> Option<Self> {
         let Placement { device, precision, shared } = placement.clone();
         Some(Self { idle: Mutex::default(), shared, device: device?, precision })
@@ -71,7 +72,7 @@ impl Lanes {
         &self.device
     }
 
-    /// Gives `f` a session; one in which something failed is not used again.
+    /// Calls `f` with an idle or new session. A session is discarded if `f` fails.
     fn with<T>(
         &self,
         model: &Model,
@@ -93,7 +94,7 @@ impl Lanes {
         waiting.map_or_else(|| Ok(Lane::new(&self.device, self.precision)?), Ok)
     }
 
-    /// The data set's examples on the device; uploaded once for all subsets of it.
+    /// Returns the GPU copy of a data set. It is uploaded once and shared by all subsets.
     fn resident(&self, session: &Session, examples: &Dataset) -> Result<Arc<Resident>, EngineError> {
         let parts = examples.parts();
         let mut data = self.shared.data.lock().unwrap_or_else(PoisonError::into_inner);
@@ -142,7 +143,7 @@ impl Lanes {
         })
     }
 
-    /// Sums of loss and hits over all examples, at `w` or (`None`) at the session's weights.
+    /// Evaluates all examples at the weights `w`, or at the session's weights if `w` is `None`.
     fn scores(
         &self,
         session: &mut Session,
@@ -193,7 +194,7 @@ impl Lanes {
                 let go = &mut |_| ControlFlow::Continue(());
                 let found = self.scores(session, model, Some(&start), examples, go)?;
                 start_loss = found.map(|outcome| outcome.loss);
-                // An evaluation of more examples may have moved the records.
+                // The evaluation may have reallocated the record buffer, so prepare again.
                 session.prepare(model, &data, &batches.sizes, task)?;
             }
             session.begin(&start, plan, size)?;
@@ -230,11 +231,12 @@ fn outcome(loss: f64, hits: u32, batch: &Batch) -> Outcome {
 }
 
 impl Model {
-    /// Loss and hits of `w` on all examples, if the model trains on a GPU. `report` is called with the number
-    /// of examples so far; the inner `None`: it has cancelled.
+    /// Evaluates `w` on all examples on the GPU. Returns `None` if the model is not on a GPU.
+    ///
+    /// `report` receives the number of examples done so far. If it cancels, the inner result is `None`.
     ///
     /// # Errors
-    /// If the GPU fails, or the examples do not suit the model.
+    /// If the GPU fails, or the examples do not match the model.
     pub fn scores_on_device(
         &self,
         w: &[f32],
@@ -249,10 +251,10 @@ impl Model {
         )
     }
 
-    /// The logits of `w` on all examples, if the model trains on a GPU.
+    /// Computes the logits of `w` for all examples on the GPU. Returns `None` if the model is not on a GPU.
     ///
     /// # Errors
-    /// If the GPU fails, or the examples do not suit the model.
+    /// If the GPU fails, or the examples do not match the model.
     pub fn logits_on_device(&self, w: &[f32], examples: &Dataset) -> Option<Result<Vec<f32>, EngineError>> {
         let gpu = self.gpu.as_ref()?;
         let found = self.check_length("weights", w.len()).and_then(|()| {
@@ -267,11 +269,12 @@ impl Model {
         Some(found)
     }
 
-    /// A local run, if the model trains on a GPU. `report` is called with the number of steps so far; the
-    /// inner `None`: it has cancelled.
+    /// Runs local training on the GPU. Returns `None` if the model is not on a GPU.
+    ///
+    /// `report` receives the number of steps done so far. If it cancels, the inner result is `None`.
     ///
     /// # Errors
-    /// If the GPU fails, or the examples do not suit the model.
+    /// If the GPU fails, or the examples do not match the model.
     pub fn run_on_device(
         &self,
         job: &DeviceJob<'_>,

@@ -1,10 +1,10 @@
-//! NVIDIA's shared libraries, found by name without a panic where they are missing.
+//! Finds and loads NVIDIA's shared libraries, returning an error instead of panicking if one is missing.
 
 use super::device::DeviceError;
 use libloading::Library;
 use std::path::PathBuf;
 
-/// Folders that a toolkit fills and the loader does not know.
+/// CUDA toolkit folders that the dynamic loader may not search.
 const FOLDERS: [&str; 2] = ["/usr/local/cuda/lib64", "/opt/cuda/lib64"];
 
 /// A library that is not part of the driver.
@@ -12,25 +12,25 @@ const FOLDERS: [&str; 2] = ["/usr/local/cuda/lib64", "/opt/cuda/lib64"];
 pub(super) struct Wanted {
     /// The file's name between `lib` and `.so`.
     pub(super) stem: &'static str,
-    /// The environment variable that names its file.
+    /// The environment variable that overrides the library's path.
     pub(super) variable: &'static str,
-    /// The Python wheel that brings it.
+    /// The Python wheel that provides the library.
     pub(super) wheel: &'static str,
 }
 
-/// Compiles CUDA C++.
+/// NVIDIA's runtime compiler for CUDA C++.
 pub(super) const NVRTC: Wanted =
     Wanted { stem: "nvrtc", variable: "STARLING_NVRTC", wheel: "nvidia-cuda-nvrtc" };
-/// Multiplies matrices.
+/// NVIDIA's matrix multiplication library.
 pub(super) const CUBLAS: Wanted =
     Wanted { stem: "cublas", variable: "STARLING_CUBLAS", wheel: "nvidia-cublas" };
 
 impl Wanted {
-    /// Opens the file that the variable names or, without it, what the loader or a toolkit's folder has.
-    /// Once it is open under any path, the loader knows it by name, which is how cudarc asks for it.
+    /// Loads the library from the path in its environment variable, or else from the loader's search path or
+    /// a toolkit folder. Once it is loaded from any path, cudarc can open it by name.
     ///
     /// # Errors
-    /// Says what is missing, and how to get it.
+    /// Explains what is missing and how to install it.
     pub(super) fn open(&self) -> Result<(Library, PathBuf), DeviceError> {
         if let Some(path) = std::env::var_os(self.variable).map(PathBuf::from) {
             let refused = |error| {
@@ -48,8 +48,8 @@ impl Wanted {
             }
         }
         Err(DeviceError::Library(format!(
-            "{} is not there: install CUDA 12 or 13 or `pip install {}`, and let LD_LIBRARY_PATH name its \
-             folder or {} its file",
+            "{} was not found: install CUDA 12 or 13 or `pip install {}`, then set LD_LIBRARY_PATH to its \
+             folder or {} to its file",
             names[0], self.wheel, self.variable
         )))
     }
@@ -57,11 +57,11 @@ impl Wanted {
 
 #[allow(unsafe_code, reason = "loading a library runs its initialisers")]
 fn load(path: &std::path::Path) -> Result<Library, libloading::Error> {
-    // SAFETY: the initialisers of NVIDIA's libraries are made to be run by any process.
+    // SAFETY: the initialisers of NVIDIA's libraries are safe to run in any process.
     unsafe { Library::new(path) }
 }
 
-/// Reason that the loader gives.
+/// Returns the dynamic loader's error message.
 pub(super) fn reason(error: &libloading::Error) -> String {
     let source = std::error::Error::source(error);
     source.map_or_else(|| error.to_string(), ToString::to_string)

@@ -1,15 +1,17 @@
-//! GPUs: which there are, asked of a driver that may be absent, and how work gets there.
+//! The CUDA backend: GPU discovery and training on a GPU.
 //!
-//! The driver's library is opened when somebody asks, so that one program runs on machines with and
-//! without it, and so are NVIDIA's compiler and matrix libraries. Kernels are text (in `kernels`), which
-//! [`Device::module`] compiles for the GPU that it finds and keeps on disk.
+//! The driver, NVRTC and cuBLAS are loaded on first use, so the same binary runs on machines with and without
+//! them. The kernels are CUDA source in `kernels`. [`Device::module`] compiles them for the GPU at hand and
+//! caches them on disk.
 //!
-//! Models are written once: the tape asks an operation for its device form where operands lie on a GPU.
-//! Weights, gradient and a plan's vectors stay on the device for a local run, and a step is captured once as
-//! a graph for each batch size and kind of plan. Results are the same bytes on the same card, with or without
-//! graphs and side by side: no float is added atomically, and products and sums are fused only where a kernel
-//! says so. Waiting blocks instead of spinning, since a simulation's threads have a lane each. The clipping
-//! of single examples (DP-SGD) stays on the CPU.
+//! Models are written only once, because the tape switches to an operation's GPU implementation when its
+//! operands are on a GPU. The weights, the gradient and a plan's vectors stay on the GPU for a whole local
+//! run. A step is captured as a CUDA graph once per batch size and kind of plan.
+//!
+//! Results are bit-identical on the same card, with or without graphs and under concurrency. No kernel adds
+//! floats atomically, and multiply-adds are fused only where a kernel does so explicitly. Waits block instead
+//! of spinning, because each simulation thread has its own stream. Per-example clipping (DP-SGD) runs on the
+//! CPU.
 
 mod array;
 mod cache;
@@ -45,21 +47,21 @@ pub(super) use lanes::Lanes;
 use libloading::Library;
 use std::ffi::{CStr, c_char, c_int, c_uint};
 
-/// A GPU that the driver sees.
+/// A GPU reported by the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gpu {
-    /// Name that the driver gives.
+    /// The name reported by the driver.
     pub name: String,
     /// Major and minor compute capability, e.g. (9, 0).
     pub capability: (u32, u32),
-    /// Bytes of memory.
+    /// Total memory in bytes.
     pub memory: u64,
 }
 
-/// Asks the driver for its GPUs.
+/// Lists the GPUs that the driver reports.
 ///
 /// # Errors
-/// Why there are none, for people.
+/// A readable explanation of why no GPU is available.
 pub fn gpus() -> Result<Vec<Gpu>, DeviceError> {
     gpus_of("libcuda.so.1")
 }
@@ -70,7 +72,7 @@ const CAPABILITY_MINOR: c_int = 76;
 
 #[allow(unsafe_code, reason = "a C library: signatures are those of the CUDA driver API 12 and 13")]
 fn gpus_of(library: &str) -> Result<Vec<Gpu>, DeviceError> {
-    // SAFETY: loading the driver runs its initialisers, which are made to be run by any process.
+    // SAFETY: loading the driver runs its initialisers, which are safe to run in any process.
     let driver = unsafe { Library::new(library) }.map_err(|error| {
         let reason = library::reason(&error);
         DeviceError::Driver(format!("the CUDA driver is not there ({library}: {reason})"))
@@ -78,12 +80,12 @@ fn gpus_of(library: &str) -> Result<Vec<Gpu>, DeviceError> {
     let call = |name: &str, code: c_int| match code {
         0 => Ok(()),
         100 => Err(DeviceError::Driver(NO_DEVICE.into())),
-        code => Err(DeviceError::Driver(format!("the CUDA driver refuses: {name} gives error {code}"))),
+        code => Err(DeviceError::Driver(format!("the CUDA driver failed: {name} returned error {code}"))),
     };
     let missing =
         |error: libloading::Error| DeviceError::Driver(format!("the CUDA driver is too old: {error}"));
-    // SAFETY: the signatures are those of the driver's headers; every pointer is to a live local of the
-    // size that the function writes, and the name's buffer is as long as it is told.
+    // SAFETY: the signatures match the driver's headers. Every pointer refers to a live local of the size
+    // that the function writes, and the name buffer is longer than the length passed.
     unsafe {
         let init = driver.get::<unsafe extern "C" fn(c_uint) -> c_int>(b"cuInit").map_err(missing)?;
         let count = driver.get::<unsafe extern "C" fn(*mut c_int) -> c_int>(b"cuDeviceGetCount");

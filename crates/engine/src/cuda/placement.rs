@@ -1,4 +1,4 @@
-//! Device and precision of training: what people write, and what comes of it.
+//! Parses the configured device and precision, and opens the selected GPU.
 
 use super::device::{Device, DeviceError};
 use super::feed::Resident;
@@ -11,39 +11,39 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// `auto`, `cpu`, `cuda` or `cuda:N`.
+/// The device to train on: `auto`, `cpu`, `cuda` or `cuda:N`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Choice {
-    /// The first GPU where one can be used, else the CPU.
+    /// The first GPU if one is usable, and otherwise the CPU.
     #[default]
     Auto,
     /// The CPU.
     Cpu,
-    /// The GPU of this number, or an error.
+    /// The GPU with this index. It is an error if that GPU is unusable.
     Cuda(usize),
 }
 
-/// Number format of products; sums, weights and everything else are `f32`.
+/// The precision of matrix products on a GPU. Sums, weights and everything else stay in `f32`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Precision {
-    /// `f32`.
+    /// Full 32-bit precision.
     #[default]
     F32,
-    /// Factors rounded to 10 bits of mantissa inside the matrix units.
+    /// TensorFloat-32: the tensor cores round operands to 10 mantissa bits.
     Tf32,
-    /// Factors rounded to bfloat16 (an LSTM's recurrence: tf32).
+    /// Operands are rounded to bfloat16, except in an LSTM's recurrence, which uses tf32.
     Bf16,
 }
 
-/// Why a text names no device or no precision.
+/// An error from parsing a device or precision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownPlacement {
-    /// No device.
-    #[error("`{0}` is no device; expected auto, cpu, cuda or cuda:N")]
+    /// The text is not a valid device.
+    #[error("`{0}` is not a device; expected auto, cpu, cuda or cuda:N")]
     Device(String),
-    /// No precision.
-    #[error("`{0}` is no precision; expected f32, tf32 or bf16")]
+    /// The text is not a valid precision.
+    #[error("`{0}` is not a precision; expected f32, tf32 or bf16")]
     Precision(String),
 }
 
@@ -113,15 +113,15 @@ impl fmt::Display for Precision {
 /// Device and precision of a model.
 #[derive(Debug, Clone, Default)]
 pub struct Placement {
-    /// `None`: the CPU.
+    /// The GPU, or `None` for the CPU.
     pub device: Option<Arc<Device>>,
     /// Number format of products on a GPU.
     pub precision: Precision,
-    /// Lanes and examples that models placed one after the other need not make anew.
+    /// Streams and uploaded data that successive models reuse.
     pub(super) shared: Arc<Shared>,
 }
 
-/// Lanes that no model uses at present, and examples that lie on the device.
+/// Idle streams and the data sets already in GPU memory.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub(super) lanes: Mutex<Vec<Arc<Lane>>>,
@@ -129,10 +129,10 @@ pub(super) struct Shared {
 }
 
 impl Placement {
-    /// Opens the device that was chosen.
+    /// Opens the chosen device.
     ///
     /// # Errors
-    /// Why the GPU that was asked for cannot be used.
+    /// If the requested GPU cannot be used.
     pub fn open(choice: Choice, precision: Precision) -> Result<Self, DeviceError> {
         Ok(Self { device: choice.open()?, precision, ..Self::default() })
     }
@@ -142,21 +142,21 @@ impl Placement {
         Self { device: Some(Arc::clone(device)), precision, ..Self::default() }
     }
 
-    /// Names the GPU and the precision, for people; `None` for the CPU.
+    /// Returns the GPU's name and precision for display, or `None` for the CPU.
     pub fn label(&self) -> Option<String> {
         let device = self.device.as_ref()?;
         Some(format!("{}, {}", device.name(), self.precision))
     }
 }
 
-/// GPUs that are open; one of each for the process.
+/// The open GPUs by index, so that the process opens each only once.
 static OPEN: Mutex<BTreeMap<usize, Weak<Device>>> = Mutex::new(BTreeMap::new());
 
 impl Choice {
-    /// The GPU, or `None` for the CPU; for `auto` the reason is in the log.
+    /// Opens the GPU, or returns `None` for the CPU. If `auto` falls back to the CPU, the reason is logged.
     ///
     /// # Errors
-    /// Why the GPU that was asked for cannot be used.
+    /// If an explicitly requested GPU cannot be used.
     pub fn open(self) -> Result<Option<Arc<Device>>, DeviceError> {
         match self {
             Self::Cpu => Ok(None),

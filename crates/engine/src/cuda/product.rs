@@ -1,4 +1,4 @@
-//! Matrix products on a lane, by cuBLAS.
+//! Matrix products with cuBLAS.
 
 use super::array::Array;
 use super::device::DeviceError;
@@ -7,7 +7,7 @@ use super::placement::Precision;
 use crate::EngineError;
 use cudarc::cublas::sys as blas_sys;
 
-/// A matrix of a product, row-major with this many scalars from row to row; `turned`: its transpose.
+/// A row-major matrix operand whose rows are `stride` elements apart. `turned` selects its transpose.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Factor<'a> {
     array: &'a Array,
@@ -25,7 +25,7 @@ impl<'a> Factor<'a> {
         Self { turned: true, ..Self::rows(array, stride) }
     }
 
-    /// Moves the beginning to this scalar.
+    /// Returns the matrix that starts at element `offset`.
     pub(super) fn from(self, offset: usize) -> Self {
         Self { offset, ..self }
     }
@@ -50,8 +50,8 @@ impl<'a> Factor<'a> {
     }
 }
 
-/// How many products are taken at once, and how many scalars lie between the first factors, the second factors
-/// and the results of two neighbours.
+/// The size of a batch of products, and the distance in elements between consecutive `a`, `b` and `c`
+/// matrices.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StridedBatch {
     pub(super) count: usize,
@@ -59,8 +59,8 @@ pub(super) struct StridedBatch {
 }
 
 impl Lane {
-    /// `c = a · b`, or `c += a · b`; a is `m × k`, b `k × n`, c `m × n`, of f32 or (a and b) bfloat16; sums
-    /// are in f32.
+    /// Computes `c = a · b`, or `c += a · b` if `add` is set, for `a` of `m × k` and `b` of `k × n`. The
+    /// operands are f32 or bfloat16, and the sums are always f32.
     pub(super) fn product(
         &self,
         sizes: [usize; 3],
@@ -72,7 +72,7 @@ impl Lane {
         self.products(sizes, a, b, c, add, StridedBatch { count: 1, apart: [0; 3] })
     }
 
-    /// The products `c = a · b`, or `c += a · b`, of a whole batch, of which `a`, `b` and `c` are the first.
+    /// Like `product`, for a strided batch whose first matrices are `a`, `b` and `c`.
     #[allow(unsafe_code, reason = "cuBLAS takes addresses")]
     pub(super) fn products(
         &self,
@@ -101,8 +101,9 @@ impl Lane {
             [m, n, k, a.stride, b.stride, c.stride].map(|size| size as i32);
         let algorithm = blas_sys::cublasGemmAlgo_t::CUBLAS_GEMM_DEFAULT;
         let handle = self.handle.0;
-        // Row-major matrices are the transposes of column-major ones: cᵀ = bᵀ aᵀ.
-        // SAFETY: sizes, strides and distances are within the arrays: each caller, as above; alpha and beta
+        // cuBLAS is column-major, so compute the transpose: cᵀ = bᵀ aᵀ.
+        //
+        // SAFETY: each caller keeps the sizes, strides and batch distances within the arrays. Alpha and beta
         // are read before the call returns.
         let status = unsafe {
             let a_op = a.operation();

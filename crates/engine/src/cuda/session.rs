@@ -1,8 +1,7 @@
-//! A lane's vectors for one model, and the steps that were captured on it.
+//! The GPU buffers and captured CUDA graphs of one model on one stream.
 //!
-//! Every step of one kind has the same addresses, so it is captured once as a graph and then launched
-//! without the host: what changes from step to step (which examples, where the tallies go) is read from a
-//! counter on the device.
+//! All steps of one kind use the same addresses, so a step is captured once as a graph and then replayed. A
+//! counter on the GPU selects each step's examples and the slot for its metrics.
 
 use super::array::Array;
 use super::feed::{Feed, Records, Resident, records_memory};
@@ -21,29 +20,29 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Steps between two waits for the device, so that a cancelled run ends soon.
+/// Maximum number of steps enqueued between synchronisations, so that a cancelled run stops promptly.
 const STEPS_AHEAD: usize = 64;
-/// Numbers of a round and of a step, as in `steps.cu`.
+/// Length of the `numbers` array of hyperparameters and per-step values. Must match `steps.cu`.
 pub(super) const NUMBERS: usize = 18;
-/// Blocks of a sum of squares.
+/// Number of blocks used for a sum of squares.
 pub(super) const SQUARE_BLOCKS: usize = 512;
 
-/// Work of a captured step.
+/// The work that a captured step performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Task {
-    /// Loss and hits.
+    /// Computes the loss and the number of correct predictions.
     Evaluate,
-    /// A local step.
+    /// Performs a local training step.
     Step(Shape),
 }
 
-/// Steps that are one graph: of resident data (by address), examples of a batch, task.
+/// Identifies a captured graph by the address of its data set, its batch size and its task.
 type Key = (usize, usize, Task);
 
 struct Captured {
     graph: CudaGraph,
     feed: Feed,
-    /// Stays as long as the graph reads it.
+    /// Keeps the data alive for as long as the graph may read it.
     _data: Arc<Resident>,
 }
 
@@ -57,20 +56,21 @@ impl std::fmt::Debug for Captured {
     }
 }
 
-/// A lane at work on one model.
+/// A stream with the buffers and graphs of one model.
 #[derive(Debug)]
 pub(super) struct Session {
     graphs: BTreeMap<Key, Captured>,
     pub(super) lane: Arc<Lane>,
     pub(super) weights: Array,
     pub(super) gradient: Array,
-    /// The place of the next forward pass in bfloat16: whoever changes that place keeps it.
+    /// A bfloat16 copy of the weights for the next forward pass. Code that changes those weights must update
+    /// it.
     pub(super) narrow: Option<Array>,
     pub(super) numbers: Array,
     pub(super) partial: Array,
     pub(super) tallies: Tallies,
     records: Array,
-    /// Vectors of plans, by what they are.
+    /// The extra vectors that plans need, by name.
     pub(super) vectors: BTreeMap<&'static str, Array>,
 }
 
@@ -91,13 +91,13 @@ impl Session {
         })
     }
 
-    /// Sets the weights.
+    /// Uploads the weights.
     pub(super) fn place_weights(&self, w: &[f32]) -> Result<(), EngineError> {
         self.lane.upload(&self.weights, w)?;
         self.round_weights()
     }
 
-    /// After a change of the weights.
+    /// Refreshes the bfloat16 copy. Call it after every change to the weights.
     pub(super) fn round_weights(&self) -> Result<(), EngineError> {
         let w = &self.weights;
         let n = self.weights.len();
@@ -111,13 +111,14 @@ impl Session {
         Params::on_device(&model.layout, at, gradient, self.narrow.as_ref())
     }
 
-    /// Asks for the logits at `at`.
+    /// Enqueues a forward pass at the session's weights and returns the logits.
     pub(super) fn forward(&self, model: &Model, feed: &Feed) -> Result<Tensor, EngineError> {
         let params = self.params(model, &self.weights, None);
         network(model)?.forward(&params, &shard(feed))
     }
 
-    /// Asks for the gradient of the mean loss at `at`, and for loss and hits if `counted`.
+    /// Enqueues the gradient of the mean loss at the weights `at`. If `counted` is set, also records the loss
+    /// and correct predictions.
     pub(super) fn backward(
         &self,
         model: &Model,
@@ -137,7 +138,7 @@ impl Session {
         params.each_without(&found, |gradient| self.lane.clear(gradient))
     }
 
-    /// Asks for loss and hits.
+    /// Enqueues a forward pass that records the loss and correct predictions.
     fn evaluate_step(&self, model: &Model, feed: &Feed) -> Result<(), EngineError> {
         let logits = self.forward(model, feed)?;
         cross_entropy(&logits, feed.labels(), Some(&self.tallies), None)?;
@@ -153,8 +154,10 @@ impl Session {
         self.lane.grid("advance", 1, 1, args![&self.tallies.state, feed.size()])
     }
 
-    /// Makes room for so many steps and examples, and captures what is not captured yet. A step that is
-    /// captured is first done once, so that libraries and memory are ready: vectors must be set afterwards.
+    /// Grows the buffers for batches of these `sizes` and captures any missing graphs.
+    ///
+    /// Each step is run once before it is captured, to warm up the libraries and the memory pool. That
+    /// changes the session's vectors, so set them afterwards.
     pub(super) fn prepare(
         &mut self,
         model: &Model,
@@ -166,7 +169,7 @@ impl Session {
         let steps = self.tallies.hits.len();
         let room = self.records.bytes() / 20;
         if sizes.len() > steps || examples > room {
-            // Graphs know the old places.
+            // The existing graphs refer to the old buffers.
             self.graphs.clear();
             self.lane.wait()?;
             self.tallies = tallies(&self.lane, sizes.len().max(steps).next_power_of_two())?;
@@ -188,8 +191,8 @@ impl Session {
         Ok(())
     }
 
-    /// Does prepared steps, one for each of `batches`; `eager`: without graphs. Gives each step's sum of losses
-    /// and hits; `None`: `report` has cancelled.
+    /// Runs one prepared step per batch, without graphs if `eager` is set. Returns each step's summed loss
+    /// and correct predictions, or `None` if `report` cancels.
     pub(super) fn run(
         &self,
         model: &Model,
@@ -254,7 +257,7 @@ impl Session {
         Ok(all)
     }
 
-    /// The vector of a plan that is called `name`.
+    /// Returns the plan vector called `name`, allocating it on first use.
     pub(super) fn vector(&mut self, name: &'static str) -> Result<Array, EngineError> {
         if let Some(known) = self.vectors.get(name) {
             return Ok(known.clone());
@@ -264,7 +267,7 @@ impl Session {
         Ok(array)
     }
 
-    /// One batch of its own: its feed, gathered.
+    /// Uploads a standalone batch and gathers it into GPU layout.
     pub(super) fn feed(&self, model: &Model, batch: &data::Batch) -> Result<Feed, EngineError> {
         let data = Resident::of_batch(&self.lane, batch, &model.info)?;
         let records = records_memory(&self.lane, batch.size)?;
@@ -272,12 +275,12 @@ impl Session {
         self.lane.clear(&self.tallies.state)?;
         let feed = Feed::new(&self.lane, &data, batch.size)?;
         feed.gather(&data, &records, &self.tallies.state)?;
-        // The batch goes.
+        // The uploaded batch is freed on return, so wait for the gather to finish.
         self.lane.wait()?;
         Ok(feed)
     }
 
-    /// Loss and hits of the first step since the state was cleared.
+    /// Downloads the summed loss and correct predictions of the first step since the counters were reset.
     pub(super) fn first_tally(&self) -> Result<(f64, u32), EngineError> {
         let mut loss = [0.0f64];
         let mut hits = [0u32];
@@ -286,7 +289,7 @@ impl Session {
         Ok((loss[0], hits[0]))
     }
 
-    /// Loss and hits of one batch.
+    /// Returns the summed loss and correct predictions of one batch.
     pub(super) fn evaluate_batch(
         &self,
         model: &Model,
@@ -299,7 +302,7 @@ impl Session {
 }
 
 impl Session {
-    /// Gives the lane back, for another model.
+    /// Releases the stream for use by another model.
     pub(super) fn into_lane(self) -> Arc<Lane> {
         Arc::clone(&self.lane)
     }
@@ -307,7 +310,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // Nothing may run on memory that goes; a failure was or will be told elsewhere.
+        // Pending work must finish before its memory is freed. Any error is reported by another call.
         let _ = self.lane.wait();
     }
 }

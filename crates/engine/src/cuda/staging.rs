@@ -1,16 +1,17 @@
-//! Memory of the host that a GPU reads and writes by itself.
+//! A pinned host buffer for transfers to and from the GPU.
 //!
-//! From any other the driver copies through a piece of its own, one lane at a time.
+//! With unpinned memory, the driver copies through its own buffer, which serialises the streams.
 
 use super::device::DeviceError;
 use bytemuck::Pod;
 use cudarc::driver::{CudaContext, result};
 use std::sync::Arc;
 
-/// Below this the driver takes the bytes with the command; above, so much memory shall not be pinned.
+/// The transfer sizes that are staged, in bytes. The driver sends smaller ones inline, and larger ones would
+/// pin too much memory.
 const STAGED: std::ops::RangeInclusive<usize> = (64 << 10)..=(256 << 20);
 
-/// Pinned memory, as much as was asked for at most.
+/// A pinned buffer that grows to the largest size requested.
 #[derive(Debug)]
 pub(super) struct Staging {
     context: Arc<CudaContext>,
@@ -23,12 +24,12 @@ impl Staging {
         Self { context: Arc::clone(context), address: 0, bytes: 0 }
     }
 
-    /// Whether so many bytes should go this way.
+    /// Returns whether a transfer of this size should be staged.
     pub(super) fn suits(bytes: usize) -> bool {
         STAGED.contains(&bytes)
     }
 
-    /// Memory for so many values; the GPU must be done with what was there.
+    /// Returns a pinned slice of `values` elements. The GPU must have finished with its previous contents.
     #[allow(unsafe_code, reason = "memory by address")]
     pub(super) fn room<T: Pod>(&mut self, values: usize) -> Result<&mut [T], DeviceError> {
         let bytes = values * size_of::<T>();
@@ -38,19 +39,19 @@ impl Staging {
             // SAFETY: a plain allocation; the context is bound.
             self.address = unsafe { result::malloc_host(bytes, 0) }? as usize;
             self.bytes = bytes;
-            // SAFETY: just allocated, so long; any bytes will do from here on.
+            // SAFETY: the allocation was just made and has `bytes` bytes.
             unsafe { std::ptr::write_bytes(self.address as *mut u8, 0, bytes) };
         }
         assert!(bytes > 0, "only what suits is staged");
-        // SAFETY: allocated, initialised and so long, aligned to a page; any bytes are a `Pod`; borrowed
-        // from `self`.
+        // SAFETY: the memory is allocated, initialised, page-aligned and long enough. Any bit pattern is a
+        // valid `Pod`, and the slice borrows `self`.
         Ok(unsafe { std::slice::from_raw_parts_mut(self.address as *mut T, values) })
     }
 
     #[allow(unsafe_code, reason = "memory by address")]
     fn release(&mut self) {
         if self.bytes > 0 && self.context.bind_to_thread().is_ok() {
-            // SAFETY: allocated by `room`, freed once. A failure leaves nothing to do.
+            // SAFETY: the memory came from `room` and is freed once. A failure cannot be handled.
             let _ = unsafe { result::free_host(self.address as *mut _) };
         }
         (self.address, self.bytes) = (0, 0);

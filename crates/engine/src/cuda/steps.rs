@@ -1,4 +1,4 @@
-//! The local steps of a round on a device, by a plan: what `algorithms::local::LocalSteps` does in memory.
+//! Runs a plan's local training steps on a GPU. It mirrors `algorithms::local::LocalSteps` on the CPU.
 
 use super::array::Array;
 use super::feed::Feed;
@@ -9,7 +9,8 @@ use algorithms::local::{DUAL, LocalPlan, Probe, SECOND, StepSize, Update};
 use algorithms::{Vector, Vectors};
 use std::sync::Arc;
 
-/// Choices on which a step's kernels depend; numbers are read from the device.
+/// The options that determine which kernels a step launches. Numeric hyperparameters are read from GPU memory
+/// instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a kernel that runs or does not")]
 pub(super) struct Shape {
@@ -43,7 +44,7 @@ enum UpdateShape {
 }
 
 impl UpdateShape {
-    /// Whether a step is the plain one, with or without a momentum.
+    /// Returns whether the update is plain SGD, with or without momentum.
     fn descends(self) -> bool {
         matches!(self, Self::Sgd | Self::HeavyBall | Self::Nesterov)
     }
@@ -53,7 +54,7 @@ impl UpdateShape {
     }
 }
 
-/// Places in the numbers, as in `steps.cu`.
+/// Indices into the `numbers` array. They must match `steps.cu`.
 const RHO: usize = 5;
 const ONE: usize = 11;
 const REACH: usize = 14;
@@ -68,7 +69,7 @@ impl Shape {
             Probe::Dynamic { .. } => ProbeShape::Dynamic,
         };
         let update = match plan.update {
-            // Steps of one's own are computed on the CPU.
+            // Custom update rules run on the CPU.
             Update::Sgd | Update::Own(_) => UpdateShape::Sgd,
             Update::Sparse { .. } => UpdateShape::Sparse,
             Update::Amsgrad { .. } => UpdateShape::Amsgrad,
@@ -88,7 +89,7 @@ impl Shape {
         }
     }
 
-    /// The vectors that such steps need besides weights and gradient.
+    /// Returns the names of the vectors that the step needs besides the weights and gradient.
     fn vectors(self) -> Vec<&'static str> {
         let mut names = vec!["start"];
         match self.probe {
@@ -114,7 +115,7 @@ impl Shape {
     }
 }
 
-/// The numbers of a round in the kernels' order.
+/// Returns a round's hyperparameters in the order that the kernels expect.
 fn numbers(plan: &LocalPlan, size: &StepSize) -> [f32; NUMBERS] {
     let (rho, merge) = match plan.probe {
         Probe::Here | Probe::Fixed(_) => (0.0, 0.0),
@@ -149,19 +150,19 @@ fn numbers(plan: &LocalPlan, size: &StepSize) -> [f32; NUMBERS] {
         threshold,
         epsilon,
     ];
-    // The rest is found in each step.
+    // The remaining entries are computed during each step.
     let mut numbers = [0.0; NUMBERS];
     numbers[..given.len()].copy_from_slice(&given);
     numbers
 }
 
 impl Session {
-    /// Makes the vectors that steps of this shape need.
+    /// Allocates the vectors that steps of this kind need.
     pub(super) fn make_vectors(&mut self, shape: Shape) -> Result<(), EngineError> {
         shape.vectors().into_iter().try_for_each(|name| self.vector(name).map(drop))
     }
 
-    /// Sets everything for a round from `start`.
+    /// Initialises the weights, hyperparameters and optimiser state for a round that starts from `start`.
     pub(super) fn begin(
         &mut self,
         start: &[f32],
@@ -219,7 +220,7 @@ impl Session {
         self.lane.clear(&array)
     }
 
-    /// Vectors that the run carries out besides its weights.
+    /// Downloads the optimiser state that is carried over to the next round.
     pub(super) fn carried(&self, plan: &LocalPlan) -> Result<Vectors, EngineError> {
         let mut carried = Vectors::new();
         let mut take = |key: &str, name: &str| {
@@ -241,7 +242,7 @@ impl Session {
         self.vectors.get(name).ok_or_else(|| EngineError::Device(format!("there is no vector `{name}`")))
     }
 
-    /// Asks for one step on the present batch.
+    /// Enqueues one training step on the current batch.
     pub(super) fn step(&self, model: &Model, feed: &Feed, shape: Shape) -> Result<(), EngineError> {
         self.slope(model, feed, shape)?;
         self.descend(shape)?;
@@ -252,7 +253,7 @@ impl Session {
         Ok(())
     }
 
-    /// Changes the weights after the descent of a step.
+    /// Applies soft thresholding and restores frozen weights after the update.
     fn change(&self, shape: Shape) -> Result<(), EngineError> {
         let w = &self.weights;
         let n = self.weights.len();
@@ -267,7 +268,7 @@ impl Session {
         Ok(())
     }
 
-    /// Descends: from the gradient to the weights.
+    /// Enqueues the weight update from the current gradient.
     pub(super) fn descend(&self, shape: Shape) -> Result<(), EngineError> {
         let w = &self.weights;
         let grad = &self.gradient;
@@ -303,7 +304,8 @@ impl Session {
         self.lane.each("descend", n / 4 + n % 4, &[vectors.as_slice(), rest.as_slice()].concat())
     }
 
-    /// The gradient of a step, where the plan wants it taken.
+    /// Enqueues the step's gradient, at the current weights or at the perturbed point that the plan
+    /// specifies.
     fn slope(&self, model: &Model, feed: &Feed, shape: Shape) -> Result<(), EngineError> {
         let w = &self.weights;
         let grad = &self.gradient;
@@ -342,7 +344,7 @@ impl Session {
         Ok(())
     }
 
-    /// The gradient at `at`, zero where nothing may change.
+    /// Enqueues the gradient at `at`, with frozen parameters masked to zero.
     fn free(
         &self,
         model: &Model,
@@ -360,13 +362,13 @@ impl Session {
         Ok(())
     }
 
-    /// `to = w + numbers[which] · e`, where the next gradient is taken.
+    /// Sets `to = w + numbers[which] · e`, the point for the next gradient.
     fn place(&self, to: &Array, e: &Array, which: usize) -> Result<(), EngineError> {
         let n = self.weights.len();
         self.lane.each("place", n, args![to, self.narrow.as_ref(), &self.weights, e, &self.numbers, which, n])
     }
 
-    /// Derives the clip's factor, or the reach of an ascent, from the gradient's norm.
+    /// Computes the clipping factor, or the ascent step length, from the gradient's norm.
     fn factor(&self, clip: bool) -> Result<(), EngineError> {
         let grad = &self.gradient;
         let n = self.gradient.len();
@@ -375,7 +377,7 @@ impl Session {
     }
 }
 
-/// A local step as a task.
+/// Returns the task and kernel options for a local step of `plan`.
 pub(super) fn task(plan: &LocalPlan, size: &StepSize) -> (Task, Shape) {
     let shape = Shape::of(plan, size);
     (Task::Step(shape), shape)

@@ -1,20 +1,20 @@
-//! Looks for all that a GPU needs: driver, compiler and cuBLAS.
+//! Probes for everything that GPU training needs: the driver, NVRTC and cuBLAS.
 
 use super::{Compiler, DeviceError, Gpu, NO_DEVICE, cublas, gpus};
 
-/// GPUs and libraries, each found or the reason why not.
+/// The GPUs and CUDA libraries that were found, or the reason that each is unavailable.
 #[derive(Debug)]
 pub struct Survey {
-    /// GPUs that the driver sees; never empty.
+    /// The GPUs that the driver reports. The list is never empty.
     pub gpus: Result<Vec<Gpu>, DeviceError>,
-    /// NVRTC's version and file: it compiles the kernels.
+    /// The version and path of NVRTC, which compiles the kernels.
     pub nvrtc: Result<String, DeviceError>,
-    /// cuBLAS's file: it multiplies matrices.
+    /// The path of cuBLAS, which multiplies matrices.
     pub cublas: Result<String, DeviceError>,
 }
 
 impl Survey {
-    /// Looks for all of it.
+    /// Probes the driver and libraries.
     pub fn take() -> Self {
         let compiler = Compiler::open().map(|compiler| {
             let (major, minor) = compiler.version();
@@ -28,10 +28,10 @@ impl Survey {
         }
     }
 
-    /// Tells whether the kernels of local steps can run on a GPU.
+    /// Checks that the kernels for local steps can run on a GPU.
     ///
     /// # Errors
-    /// Says what is missing.
+    /// The error of the first missing component.
     pub fn vector_kernels(&self) -> Result<(), &DeviceError> {
         let missing = self.gpus.as_ref().err().or(self.nvrtc.as_ref().err()).or(self.cublas.as_ref().err());
         missing.map_or(Ok(()), Err)

@@ -1,9 +1,9 @@
-//! A model of somebody else that is asked: what is trained is added to its inputs (Lin et al. 2023, "Efficient Federated
-//! Prompt Tuning for Black-box Large Pre-trained Models", arXiv:2310.03123).
+//! Black-box prompt tuning: trains a prompt that is added to the inputs of a third-party model (Lin et al.
+//! 2023, "Efficient Federated Prompt Tuning for Black-box Large Pre-trained Models", arXiv:2310.03123).
 //!
-//! The prompt is a frame, with the tensors of `prompted`, or a grid of `prompt.grid: [1, 1, k, k]`, whose number (i, j) is
-//! added to all channels of the pixels (y, x) with ⌊y k / H⌋ = i and ⌊x k / W⌋ = j. It begins with zeros: as if there were
-//! none. Losses are all that can be had of it.
+//! The prompt is either a border with the tensors of `prompted`, or a grid `prompt.grid: [1, 1, k, k]`. Grid
+//! entry (i, j) is added to all channels of the pixels (y, x) with ⌊y k / H⌋ = i and ⌊x k / W⌋ = j. The
+//! prompt starts at zero, so it initially has no effect. The model provides losses but no gradients.
 
 use super::{Built, Image, Network, prompted::Frame, unfit};
 use crate::{
@@ -17,14 +17,14 @@ use data::DataInfo;
 use spec::PromptSpec;
 use std::sync::Arc;
 
-/// Examples in a shard: a mini-batch is one question.
+/// Maximum shard size. It is large enough that each mini-batch is a single query.
 const SHARD: usize = 1 << 20;
 
 #[derive(Debug)]
 struct BlackBox {
     provider: String,
     parts: Vec<Slot>,
-    /// Place of each number that is added: its part, its place there, and that in an input.
+    /// For each addition, the prompt tensor, the index within it and the index within an input image.
     places: Vec<PromptEntry>,
     shape: [usize; 3],
     classes: usize,
@@ -61,7 +61,7 @@ pub(super) fn build(
             }
             let frame = Frame { height, width, channels, padding };
             frame.visit(|part, at, place| {
-                // The frame has its channels last, an input first.
+                // Convert from the border's channels-last index to the input's channels-first index.
                 let input = place % channels * height * width + place / channels;
                 places.push(PromptEntry { part, at, input });
             });
@@ -89,11 +89,11 @@ impl Network for BlackBox {
     fn forward(&self, params: &Params, shard: &Shard<'_>) -> tensor::Result<Tensor> {
         let refused = |why: String| EngineError::from(Unanswered::Refused(why));
         let Some(answers) = &self.answers else {
-            return Err(refused(format!("nobody here answers for `{}`", self.provider)));
+            return Err(refused(format!("no provider is configured for `{}`", self.provider)));
         };
         let parts: Vec<&Tensor> = self.parts.iter().map(|slot| params.get(*slot)).collect();
         if parts.iter().any(|part| part.tracked()) {
-            return Err(refused(format!("`{}` only answers: it has no gradients", self.provider)));
+            return Err(refused(format!("`{}` is a black-box model: it has no gradients", self.provider)));
         }
         let mut inputs = shard.dense.to_vec();
         for image in inputs.chunks_exact_mut(self.shape.iter().product()) {
@@ -156,7 +156,7 @@ mod tests {
             let model = asked(prompt).answered_by(frozen.clone());
             let zeros = model.initial(9);
             assert_eq!(model.evaluate(&zeros, &batch()).unwrap(), open.evaluate(&w, &batch()).unwrap());
-            // The same number everywhere in the prompt, added by hand.
+            // Add the prompt's constant value to the inputs directly, as a reference.
             let mut by_hand = batch();
             let Inputs::Dense(inputs) = &mut by_hand.inputs else { unreachable!() };
             for (at, value) in inputs.iter_mut().enumerate() {
@@ -181,12 +181,12 @@ mod tests {
     fn what_cannot_be_had_is_said() {
         let model = asked(PromptSpec::Grid { size: 2 });
         let error = model.evaluate(&[0.0; 4], &batch()).unwrap_err().to_string();
-        assert!(error.contains("nobody here answers for `ward`"), "{error}");
+        assert!(error.contains("no provider is configured for `ward`"), "{error}");
         let wrong = Arc::new(Frozen::new(ModelSpec::Linear {}, vec![1, 2, 3]));
         let model = model.answered_by(wrong);
         assert!(model.evaluate(&[0.0; 4], &batch()).unwrap_err().to_string().contains("weights file"));
         let error = model.gradient(&[0.0; 4], &batch(), &mut [0.0; 4]).unwrap_err().to_string();
-        assert!(error.contains("only answers"), "{error}");
+        assert!(error.contains("is a black-box model"), "{error}");
         for (prompt, classes, want) in [
             (PromptSpec::Frame { padding: 3 }, 3, "at least 7"),
             (PromptSpec::Grid { size: 7 }, 3, "at least 7"),

@@ -54,9 +54,10 @@ use crate::shards::Shard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
-/// Deviation of fresh embeddings, GPT-2's.
+/// Standard deviation of the initial embeddings, as in GPT-2.
 const DEVIATION: f32 = 0.02;
-/// Positions of a shard: few enough for a layer's activations to stay in the caches until the next one reads them.
+/// Number of token positions per shard. It is small enough that a layer's activations stay cached for the
+/// next layer.
 const POSITIONS: usize = 400;
 
 #[derive(Debug)]

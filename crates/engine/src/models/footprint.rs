@@ -6,10 +6,10 @@ use super::SHARD;
 use data::DataInfo;
 use spec::{ModelSpec, PromptSpec, Stem};
 
-/// Bookkeeping of one layer, in scalars: the names and shapes of its tensors, and their places on the tape.
+/// Per-layer overhead in `f32` elements, for tensor names, shapes and tape entries.
 const LAYER_BOOKKEEPING: f64 = 2_048.0;
 
-/// Sizes of a model on data of one shape, in scalars of four bytes.
+/// The memory needs of a model for one input shape, counted in `f32` elements.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ModelFootprint {
     /// Length of the flat vector, with the buffers of a custom model.
@@ -20,22 +20,22 @@ pub struct ModelFootprint {
     pub outputs: f64,
     /// Activations of one example, and their gradients, in a training pass.
     activations: f64,
-    /// Filters whose gradients DP-SGD keeps separately for each example.
+    /// Number of convolution weights whose gradients DP-SGD stores per example.
     filters: f64,
-    /// Memory that the built model needs whatever the batch.
+    /// Memory that the model needs regardless of the batch size.
     fixed: f64,
-    /// Most examples that one thread computes at a time.
+    /// Maximum number of examples that one thread computes at a time.
     shard: f64,
 }
 
-/// The passes that a job makes through a model.
+/// The batch sizes and options that determine a job's working memory.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Passes {
-    /// Most examples of which one gradient is computed.
+    /// Maximum number of examples in a training batch.
     pub batch: f64,
-    /// Most examples that are evaluated in one call.
+    /// Maximum number of examples in an evaluation batch.
     pub evaluation_batch: f64,
-    /// Threads of the model.
+    /// Number of threads that the model uses.
     pub threads: usize,
     /// Whether each example's gradient is clipped, as in DP-SGD.
     pub is_clipped: bool,
@@ -136,7 +136,8 @@ impl ModelFootprint {
         }
     }
 
-    /// Scalars that the engine holds during these passes, beside the batch, the weights and the flat gradient.
+    /// Estimates the engine's working memory in `f32` elements, excluding the batch, the weights and the flat
+    /// gradient.
     pub fn working_scalars(&self, passes: Passes) -> f64 {
         if self.activations == 0.0 {
             return 0.0;
@@ -145,8 +146,8 @@ impl ModelFootprint {
         let running = |batch: f64| (batch / self.shard).ceil().clamp(1.0, threads.max(1) as f64);
         let example = self.activations + 3.0 * self.outputs;
         let size = batch.min(self.shard);
-        // Released buffers are kept, and reused only for tensors of nearly the same size. Every further size of a shard,
-        // such as that of an epoch's last batch, therefore has buffers of its own.
+        // Pooled buffers are reused only for tensors of nearly the same size. Each additional shard size,
+        // such as that of an epoch's last batch, therefore needs its own buffers.
         let other_sizes = ((size - 1.0) / 2.0).min(if has_varying_batches { 6.0 } else { 1.5 });
         let filters = if is_clipped { self.filters } else { 0.0 };
         let training = running(batch) * size * (example + filters) * (1.0 + other_sizes);
@@ -192,7 +193,8 @@ impl ModelFootprint {
         /// Parameters between the first convolution and the classifier.
         const BODY: f64 = 11_167_104.0;
         let Shape { channels, height, width, classes, .. } = shape;
-        // Taps of the first convolution, inputs of a class, factor by which a side shrinks, and activations per pixel.
+        // The first convolution's taps, the classifier's parameters per class, the total stride, and the
+        // activations per pixel.
         let (taps, inputs, stride, per_pixel) = match stem {
             Stem::Cifar => (9.0, 512.0, 8.0, 1_900.0),
             Stem::Imagenet => (49.0, 513.0, 32.0, 190.0),

@@ -20,9 +20,10 @@ use crate::shards::Shard;
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
-/// Most weights of a small network: a second shard passes over them once more, and a second thread gains little.
+/// Maximum number of weights in a network that counts as small. For such a network, an extra shard costs
+/// another pass over the weights and an extra thread gains little.
 const FEW_WEIGHTS: usize = 256 * 1_024;
-/// Most examples in a shard of a network with at most [`FEW_WEIGHTS`] weights.
+/// Maximum shard size for a network with at most [`FEW_WEIGHTS`] weights.
 const LARGE_SHARD: usize = 64;
 
 #[derive(Debug)]

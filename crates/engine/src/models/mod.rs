@@ -1,4 +1,4 @@
-//! The networks, one per file, and what each asks of the data.
+//! The built-in networks, one per file, and the validation of their input data.
 
 mod black_box;
 mod char_gpt;
@@ -22,34 +22,34 @@ use prompted::Prompt;
 use spec::ModelSpec;
 use std::sync::Arc;
 
-/// Most examples of a shard, unless a network has a number of its own.
+/// Default maximum number of examples in a shard.
 const SHARD: usize = 25;
 
 /// A network without its weights.
 pub(super) trait Network: Send + Sync + std::fmt::Debug {
-    /// Logits of one shard: one row of `classes` per prediction, whatever the leading dimensions.
+    /// Computes the logits of one shard. The last dimension is the classes, with one row per prediction.
     fn forward(&self, params: &Params, shard: &Shard<'_>) -> tensor::Result<Tensor>;
 
-    /// How many examples a shard may have. Fewer give more threads work, more make the matrix products
-    /// of small networks larger. Part of the result's definition: changing it changes last bits.
+    /// Returns the maximum number of examples in a shard. Smaller shards use more threads, and larger ones
+    /// give small networks more efficient matrix products. Changing it changes the last bits of the results.
     fn shard(&self) -> usize {
         SHARD
     }
 
-    /// Takes a visual prompt, if its inputs are images.
+    /// Sets a visual prompt. Returns `false` if the network does not take images.
     fn prompt(&mut self, _prompt: Prompt) -> bool {
         false
     }
 
-    /// Whether it is computed here, and not asked.
+    /// Returns `false` for a black-box model, which is queried instead of computed locally.
     fn is_computed(&self) -> bool {
         true
     }
 
-    /// Takes whoever answers, if it is asked.
+    /// Sets the provider of a black-box model. Other networks ignore it.
     fn ask(&mut self, _answers: Arc<dyn Answers>) {}
 
-    /// Whoever answers, if it is asked.
+    /// Returns the provider of a black-box model.
     fn answers(&self) -> Option<&dyn Answers> {
         None
     }
@@ -60,19 +60,19 @@ pub(super) trait Network: Send + Sync + std::fmt::Debug {
 pub(super) struct Task {
     /// Vocabulary for text, `None` for dense inputs.
     vocabulary: Option<usize>,
-    /// Scalars or characters of one example.
+    /// Number of input values or tokens per example.
     inputs: usize,
-    /// Predictions of one example.
+    /// Number of predictions per example.
     predictions: usize,
-    /// Scalars of a prediction: one for each class, or a number.
+    /// Number of outputs per prediction: one per class, or 1 for regression.
     outputs: usize,
-    /// Loss that it is trained by.
+    /// The training loss.
     pub(super) loss: Loss,
     shard: usize,
 }
 
 impl Task {
-    /// Predictions of one example.
+    /// Returns the number of predictions per example.
     pub(super) fn predictions(&self) -> usize {
         self.predictions
     }
@@ -107,7 +107,7 @@ impl Task {
         Ok(batch.labels.len())
     }
 
-    /// Cuts a checked batch.
+    /// Splits a validated batch into shards.
     pub(super) fn shards<'a>(&self, batch: &'a Batch) -> Vec<Shard<'a>> {
         let (mut dense, mut tokens): (&[f32], &[u32]) = match &batch.inputs {
             Inputs::Dense(x) => (x, &[]),
@@ -128,7 +128,7 @@ impl Task {
     }
 }
 
-/// The next `n` elements, or what is left.
+/// Removes and returns up to `n` elements from the front of `rest`.
 fn take<'a, T>(rest: &mut &'a [T], n: usize) -> &'a [T] {
     let (head, tail) = rest.split_at(n.min(rest.len()));
     *rest = tail;
@@ -142,12 +142,13 @@ fn below(what: &'static str, values: &[u32], limit: usize) -> Result<(), EngineE
     }
 }
 
-/// A network and what it asks of batches.
+/// A network and the batch shape that it expects.
 pub(super) type Fitted = (Box<dyn Network>, Task);
 
 type Built = Result<Box<dyn Network>, EngineError>;
 
-/// Registers the tensors of `spec` for `info` in `layout`; `None` is the bare vector.
+/// Builds the network for `spec` and registers its tensors in `layout`. Returns `None` for a bare parameter
+/// vector.
 pub(super) fn build(
     spec: &ModelSpec,
     info: &DataInfo,
@@ -191,14 +192,14 @@ fn network(spec: &ModelSpec, info: &DataInfo, layout: &mut Layout) -> Built {
             black_box::build(provider, *prompt, *classes, info, layout)
         }
         ModelSpec::External(model) => {
-            let text = format!("`{}` is no built-in model: its worker's owner provides it", model.name);
+            let text = format!("`{}` is not a built-in model: the worker's owner provides it", model.name);
             Err(unfit("external", &text))
         }
         ModelSpec::Flat { .. } => Err(unfit("flat", "a bare vector has no inputs")),
     }
 }
 
-/// Dimensions that multiply to something, none of them zero.
+/// Checks that none of the named dimensions is zero.
 fn positive(model: &'static str, values: &[(&str, usize)]) -> Result<(), EngineError> {
     match values.iter().find(|(_, value)| *value == 0) {
         Some((name, _)) => Err(unfit(model, format!("{name} is 0; it must be at least 1"))),
@@ -210,7 +211,7 @@ fn unfit(model: &'static str, reason: impl Into<String>) -> EngineError {
     EngineError::Unfit { model, reason: reason.into() }
 }
 
-/// Length of a flattened example and of a prediction, for networks that take any dense input.
+/// Returns the flattened input length and the number of outputs, for networks that take any dense input.
 fn flat(model: &'static str, info: &DataInfo) -> Result<(usize, usize), EngineError> {
     let (dimension, classes) = match *info {
         DataInfo::Images { channels, height, width, classes } => (channels * height * width, classes),
@@ -253,7 +254,7 @@ impl Image {
         Ok(Self { channels, height, width, classes, prompt: None })
     }
 
-    /// The shard's images, channels last, with the prompt if there is one.
+    /// Returns the shard's images in channels-last layout, with the prompt added if there is one.
     fn load(&self, params: &Params, shard: &Shard<'_>) -> tensor::Result<Tensor> {
         let Self { channels, height, width, .. } = *self;
         let shape = [shard.size, height, width, channels];
@@ -273,14 +274,14 @@ impl Image {
         }
     }
 
-    /// An image that is too small for `model`, whose smallest side is `least`.
+    /// Returns the error for images smaller than `least` × `least`, the minimum for `model`.
     fn too_small(&self, model: &'static str, least: usize) -> EngineError {
         let Self { height, width, .. } = self;
         unfit(model, format!("needs images of at least {least}×{least}, these are {height}×{width}"))
     }
 }
 
-/// Vocabulary and sequence length of text.
+/// Returns the vocabulary size and sequence length, or an error if the data is not text.
 fn text(model: &'static str, info: &DataInfo) -> Result<(usize, usize), EngineError> {
     let DataInfo::Text { vocabulary, sequence } = *info else {
         let kind = if matches!(info, DataInfo::Images { .. }) { "images" } else { "feature vectors" };

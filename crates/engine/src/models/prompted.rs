@@ -25,14 +25,14 @@ use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 
-/// The frame's four parts and where they lie.
+/// The tensors of a visual prompt's four sides, and their geometry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Prompt {
     parts: [Slot; 4],
     frame: Frame,
 }
 
-/// Place of a frame on images of `height × width × channels`, channels last.
+/// The geometry of a prompt border on channels-last images of `height × width × channels`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Frame {
     pub(super) height: usize,
@@ -41,7 +41,7 @@ pub(super) struct Frame {
     pub(super) padding: usize,
 }
 
-/// Registers the prompt's tensors beside those of the model that is built, and gives it the prompt.
+/// Registers a visual prompt's tensors and attaches the prompt to the base network.
 pub(super) fn wrap(built: Built, padding: usize, info: &DataInfo, layout: &mut Layout) -> Built {
     let mut network = built?;
     let image = Image::new("prompted", info)?;
@@ -57,7 +57,7 @@ pub(super) fn wrap(built: Built, padding: usize, info: &DataInfo, layout: &mut L
 }
 
 impl Prompt {
-    /// Images with the frame on them.
+    /// Adds the prompt to the border of each image.
     pub(super) fn add(&self, params: &Params, images: &Tensor) -> Result<Tensor> {
         let [up, down, left, right] = self.parts.map(|slot| params.get(slot));
         apply(self.frame, &[images, up, down, left, right])
@@ -80,8 +80,8 @@ impl Frame {
         ]
     }
 
-    /// Calls `visit(part, index in the part, index in the image)` for each scalar of the frame. The parts' tensors
-    /// are as the kernels have them: [rows, columns, channels, 1].
+    /// Calls `visit(part, index in the part, index in the image)` for each element of the border. Each part
+    /// is in the kernel layout [rows, columns, channels, 1].
     pub(super) fn visit(&self, mut visit: impl FnMut(usize, usize, usize)) {
         let Self { height, width, channels, padding } = *self;
         let inner = height - 2 * padding;

@@ -1,8 +1,9 @@
-//! ResNet-18 (He et al. 2016) with group norm of two groups instead of batch norm; torchvision's names.
+//! ResNet-18 (He et al. 2016) with two-group group normalisation instead of batch normalisation. Parameters
+//! have torchvision's names.
 //!
-//! Take `torchvision.models.resnet18(num_classes=classes, norm_layer=lambda c: nn.GroupNorm(2, c))`;
-//! that is the ImageNet stem (11,181,642 parameters for 10 classes). For the CIFAR stem (FedSLR,
-//! 11,173,952 parameters for 10 classes) replace
+//! With the ImageNet stem, it equals `torchvision.models.resnet18(num_classes=classes, norm_layer=lambda c:
+//! nn.GroupNorm(2, c))` and has 11,181,642 parameters for 10 classes. The CIFAR stem (FedSLR, 11,173,952
+//! parameters for 10 classes) makes these changes:
 //!
 //! ```python
 //! net.conv1 = nn.Conv2d(channels, 64, 3, stride=1, padding=1, bias=False)
@@ -21,7 +22,7 @@ use crate::tensor::{Result, Tensor};
 use data::DataInfo;
 use spec::Stem;
 
-/// Groups of each normalisation.
+/// Number of groups in each group normalisation.
 const GROUPS: usize = 2;
 /// Filters of the four stages, two blocks each.
 const STAGES: [usize; 4] = [64, 128, 256, 512];
@@ -87,7 +88,7 @@ impl Block {
     }
 }
 
-/// Any image works: with padding, no window ever falls outside.
+/// Builds the network. Any image size works, because every window is padded.
 pub(super) fn build(stem: Stem, info: &DataInfo, layout: &mut Layout) -> Built {
     let image = Image::new("resnet18-gn", info)?;
     let first = match stem {

@@ -1,5 +1,4 @@
-//! Element-wise steps that are worth one pass instead of several: GELU, and the sum that joins
-//! a residual branch.
+//! Fused element-wise operations: GELU and the residual sum.
 
 use super::{column_sums, math, rectify, rectify_gradient};
 use crate::buffer::Buffer;
@@ -8,10 +7,10 @@ use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
 use simd::vectorised;
 
-/// Values that go through two short loops in the nearest cache, which is faster than one long one.
+/// Chunk length for GELU. Two short loops over data in the L1 cache are faster than one long loop.
 const PART: usize = 512;
 
-/// Keeps the slope for the way back: the distribution function is dear.
+/// GELU. It saves its derivative for the backward pass, because the normal CDF is expensive.
 #[derive(Debug)]
 struct Gelu {
     slope: Buffer,
@@ -65,7 +64,8 @@ struct Sum {
     relu: bool,
 }
 
-/// `a + b`, where `b` may lack leading dimensions of `a` and is then repeated; rectified if asked for.
+/// Returns `a + b`, followed by a ReLU if `relu` is set. `b` is broadcast over any leading dimensions that it
+/// lacks.
 pub(crate) fn sum(a: &Tensor, b: &Tensor, relu: bool) -> Result<Tensor> {
     apply(Sum { relu }, &[a, b])
 }

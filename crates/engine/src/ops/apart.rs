@@ -1,18 +1,18 @@
-//! Gradients of single examples, kept until it is known how much each of them counts.
+//! Stores per-example gradients until their clipping factors are known.
 //!
-//! Differentially private SGD bounds what one example adds to a sum. That holds to the last bit only if
-//! what is added is what was measured: a product over all examples' rows, scaled after their norms were
-//! found, sums in another order, and where many terms of one example cancel it may be off by far more than
-//! its norm says.
+//! DP-SGD bounds each example's contribution to the sum. The bound is exact only if the vector that is added
+//! is the one whose norm was measured. Recomputing one product over all scaled examples would sum in a
+//! different order. If many of an example's terms cancel, the rounding error could then far exceed its
+//! measured norm.
 
 use super::square;
 use crate::buffer::Buffer;
 use simd::vectorised;
 
-/// Elements of a sum that stay in the nearest cache while the examples pass by.
+/// Number of output elements accumulated at a time, chosen to stay in the L1 cache.
 const BLOCK: usize = 2_048;
 
-/// One vector for each example, end to end.
+/// One vector per example, concatenated.
 #[derive(Debug)]
 pub(super) struct Apart {
     values: Buffer,
@@ -20,7 +20,7 @@ pub(super) struct Apart {
 }
 
 impl Apart {
-    /// Zeros of this length for each of the examples.
+    /// Creates a zero vector of `length` for each example.
     pub(super) fn zeros(examples: usize, length: usize) -> Self {
         Self { values: Buffer::zeros(examples * length), length }
     }
@@ -35,7 +35,7 @@ impl Apart {
         self.values.chunks_exact(self.length).map(square)
     }
 
-    /// The sum of the vectors, each times its factor, in the order of the examples.
+    /// Returns the sum of the vectors, each scaled by its factor, added in example order.
     pub(super) fn weighted(&self, factors: &[f32]) -> Buffer {
         let mut sum = Buffer::zeros(self.length);
         vectorised(

@@ -1,9 +1,11 @@
 //! Causal self-attention on packed queries, keys and values.
 //!
-//! Scores lie with a row for each key and a column for each query, so that the softmax of many queries goes down the
-//! rows side by side. Products go block by block of positions and leave out the keys that come after a block's
-//! queries. That saves up to half of the work. While a head is computed, the operands of the next are prefetched: in the
-//! backward pass they are in no cache, and to wait for them takes as long as to multiply them.
+//! Scores are stored with one row per key and one column per query, so that the softmax is vectorised across
+//! queries. Products are computed in blocks of positions and skip the keys after each block, which saves up
+//! to half of the work.
+//!
+//! The next head's operands are prefetched while a head is computed. In the backward pass they are not
+//! cached, and loading them takes as long as multiplying them.
 
 use super::gemm::{Matrix, Target, Upcoming, product};
 use super::math;
@@ -15,7 +17,7 @@ use simd::vectorised;
 use std::hint::{black_box, select_unpredictable};
 use std::ops::Range;
 
-/// Most blocks of a sequence. Part of the result's definition, so the processor has no say in it.
+/// Maximum number of blocks per sequence. It affects the result, so it must not depend on the CPU.
 const BLOCKS: usize = 8;
 
 #[derive(Debug)]
@@ -25,13 +27,15 @@ struct Attention {
     weights: Buffer,
 }
 
-/// `packed` is `[b, t, 3 · width]` (queries, keys, values; each `heads` runs of `width / heads`); the
-/// result is `[b, t, width]`. Position `i` attends to positions up to `i`.
+/// Applies causal self-attention, in which position `i` attends to positions up to `i`.
+///
+/// `packed` is `[b, t, 3 · width]` and holds the queries, keys and values, each as `heads` runs of `width /
+/// heads`. The result is `[b, t, width]`.
 pub(crate) fn causal_attention(packed: &Tensor, heads: usize) -> Result<Tensor> {
     apply(Attention { heads, weights: Buffer::default() }, &[packed])
 }
 
-/// One sequence's sizes.
+/// The dimensions of an attention operation.
 #[derive(Debug, Clone, Copy)]
 struct Sizes {
     batch: usize,
@@ -53,12 +57,12 @@ impl Sizes {
         1.0 / (self.head as f32).sqrt()
     }
 
-    /// Distance of the rows of scores.
+    /// Returns the row stride of the score matrix.
     fn stride(self) -> usize {
         self.length.next_multiple_of(LINE)
     }
 
-    /// Scalars of one head's scores.
+    /// Returns the number of elements in one head's score matrix.
     fn scores(self) -> usize {
         self.length * self.stride()
     }
@@ -68,17 +72,18 @@ impl Sizes {
         (0..self.length).step_by(size).map(move |first| first..self.length.min(first + size))
     }
 
-    /// Goes through the blocks, and prefetches the rows of each in operands that come later.
+    /// Iterates over the blocks, prefetching each block's rows of the `upcoming` operands.
     fn blocks_prefetching(self, upcoming: &[Upcoming]) -> impl Iterator<Item = Range<usize>> {
         self.blocks().inspect(|block| upcoming.iter().for_each(|operand| operand.prefetch(block.clone())))
     }
 
-    /// The first of each `LINE` queries, and the keys that their block sees.
+    /// Iterates over groups of `LINE` queries. Yields each group's first query and the number of keys that
+    /// its block attends to.
     fn lines(self) -> impl Iterator<Item = (usize, usize)> {
         self.blocks().flat_map(|block| block.clone().step_by(LINE).map(move |first| (first, block.end)))
     }
 
-    /// `scores = keys · queriesᵀ`, where keys do not come after the block of their queries.
+    /// Computes `scores = keys · queriesᵀ`, skipping the keys after each block of queries.
     fn score(self, scores: &mut [f32], keys: Head<'_>, queries: Head<'_>, upcoming: &[Upcoming]) {
         for block in self.blocks_prefetching(upcoming) {
             let target = Target::replace(&mut scores[block.start..], self.stride());
@@ -92,7 +97,7 @@ impl Sizes {
         }
     }
 
-    /// Writes for each query the sum of the keys' `values`, each times its weight.
+    /// Writes, for each query, the weighted sum of `values` over the keys.
     fn mix_keys(
         self,
         to: &mut [f32],
@@ -113,7 +118,7 @@ impl Sizes {
         }
     }
 
-    /// Writes for each key the sum of the queries' `values`, each times its weight.
+    /// Writes, for each key, the weighted sum of `values` over the queries.
     fn mix_queries(
         self,
         to: &mut [f32],
@@ -135,8 +140,8 @@ impl Sizes {
         [0, 1, 2].map(|part| part * self.width + head * self.head)
     }
 
-    /// Columns of the head after this one in each of the `PARTS` of a sequence's rows. After the last head comes the
-    /// first of the next sequence.
+    /// Returns the next head's columns in each of the `PARTS` sections of a sequence's rows, for prefetching.
+    /// The last head is followed by the first head of the next sequence.
     fn next_head<const PARTS: usize>(self, sequence: &[f32], head: usize) -> [Upcoming; PARTS] {
         let after = (head + 1) * self.head;
         let start = if after < self.width { after } else { sequence.len() };
@@ -145,7 +150,7 @@ impl Sizes {
         })
     }
 
-    /// Scores of the head after the one that has these.
+    /// Returns the next head's score matrix, for prefetching.
     fn next_scores(self, scores: &[f32]) -> Upcoming {
         Upcoming::new(scores, scores.len(), self.stride(), self.length)
     }
@@ -181,7 +186,7 @@ fn across(mut a: ScoreLanes, b: ScoreLanes, f: impl Fn(f32, f32) -> f32) -> Scor
     a
 }
 
-/// Folds each lane of the lines from the top down.
+/// Reduces `lines` lane by lane, from first to last.
 #[inline(always)]
 fn down(lines: &[ScoreLanes], start: f32, f: impl Fn(f32, f32) -> f32) -> ScoreLanes {
     let mut folded = [start; LINE];
@@ -203,7 +208,8 @@ static IS_LATER: [[u32; LINE]; LINE] = {
     table
 };
 
-/// Overwrites the scores of keys that come after their query, in lines whose first key is the first query.
+/// Applies the causal mask by replacing the scores of later keys with `by`. The first line must be the key at
+/// the first query's position.
 #[inline(always)]
 fn hide_later_keys(lines: &mut [ScoreLanes], by: f32) {
     for (score, &is_later) in lines.as_flattened_mut().iter_mut().zip(IS_LATER.as_flattened()) {
@@ -211,8 +217,8 @@ fn hide_later_keys(lines: &mut [ScoreLanes], by: f32) {
     }
 }
 
-/// Turns each query's scores up to its own position into weights that sum to 1, and zeroes the rest of its block.
-/// `room` holds a line for each key.
+/// Applies a softmax to each query's scores up to its own position, and zeroes the rest of its block. `room`
+/// is scratch space with one line per key.
 #[inline(always)]
 fn causal_softmax(scores: &mut [f32], s: Sizes, room: &mut [f32]) {
     let scale = s.scale();
@@ -224,12 +230,13 @@ fn causal_softmax(scores: &mut [f32], s: Sizes, room: &mut [f32]) {
         }
         hide_later_keys(&mut lines[first..], f32::NEG_INFINITY);
         let largest = down(lines, f32::NEG_INFINITY, |most, score| if score > most { score } else { most });
-        // `black_box` keeps the compiler from taking lanes of many lines at a time, with gathers and scatters.
+        // `black_box` stops the compiler from vectorising across lines, which would use slow gathers and
+        // scatters.
         for to in lines.iter_mut().map(black_box) {
             *to = across(*to, largest, |score, largest| (score - largest) * scale);
         }
         for score in lines.as_flattened_mut() {
-            // Hidden scores must not become subnormal numbers, which are slow.
+            // Clamp the exponent so that masked scores do not become subnormal numbers, which are slow.
             *score = math::exp(if *score < -80.0 { -80.0 } else { *score });
         }
         hide_later_keys(&mut lines[first..], 0.0);

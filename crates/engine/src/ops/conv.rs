@@ -1,12 +1,15 @@
-//! Two-dimensional convolution of channels-last images without a matrix of patches: the matrix kernel
-//! reads the windows where they lie in the (padded) image.
+//! Two-dimensional convolution of channels-last images. There is no im2col matrix, because the matrix kernel
+//! reads the windows directly from the padded image.
 //!
-//! Images lie as `[batch, height, width, channels]` and filters as `[side, side, channels, filters]`. A
-//! window is `side` contiguous runs, one per row of the image, so that the forward pass is a product
-//! whose left factor has a row per place. The gradient of the filters is a product with the same
-//! windows as columns, and the gradient of the input is a convolution of the padded gradient with the
-//! turned filters; with a stride above 1 it is a product whose rows are added back (`patches.rs`). 3×3 and 5×5
-//! windows of many channels go another way, with fewer multiplications (`winograd`).
+//! Images are `[batch, height, width, channels]` and filters are `[side, side, channels, filters]`. A window
+//! consists of `side` contiguous runs, one per image row.
+//!
+//! * The forward pass is a product whose left operand has one row per output position.
+//! * The filter gradient is a product with the same windows as columns.
+//! * The input gradient is a convolution of the padded gradient with the flipped filters. For a stride above
+//!   1, it is a product whose rows are scattered back (`patches.rs`).
+//!
+//! 3×3 and 5×5 convolutions with many channels use `winograd` instead, which needs fewer multiplications.
 
 use super::gemm::{Left, Matrix, Packed, Rows, Target, product, product_pieces};
 use super::patches::{Geometry, Window};
@@ -18,7 +21,7 @@ use crate::tape::{Operation, Split, apply, apply_as};
 use crate::tensor::{Result, Tensor};
 use simd::vectorised;
 
-/// Depth that one pass of the kernel should not exceed by much.
+/// Approximate limit on the inner dimension of one kernel pass.
 const DEPTH: usize = 1_024;
 
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +30,8 @@ struct Conv {
     relu: bool,
 }
 
-/// `x` is `[b, h, w, c]`, `weight` `[side, side, c, f]`, `bias` `[f]`; the result is `[b, h', w', f]`.
+/// Convolves `x` `[b, h, w, c]` with `weight` `[side, side, c, f]` and adds `bias` `[f]`. The result is `[b,
+/// h', w', f]`.
 pub(crate) fn conv(
     x: &Tensor,
     weight: &Tensor,
@@ -42,8 +46,8 @@ pub(crate) fn conv(
     }
 }
 
-/// Convolves with the rectifier as [`conv`] does, then takes the maximum of windows: one operation on a GPU,
-/// where both move the same memory.
+/// Applies [`conv`] with a ReLU, followed by max pooling. On a GPU these are fused into one operation to save
+/// memory traffic.
 pub(crate) fn conv_pooled(
     x: &Tensor,
     weight: &Tensor,
@@ -62,12 +66,12 @@ pub(crate) fn conv_pooled(
     max_pool(&conv(x, weight, bias, window, true)?, pool)
 }
 
-/// The windows of a few padded images.
+/// Zero-padded copies of a group of images, from which windows are read.
 struct Windows {
     images: Buffer,
-    /// Scalars of a padded row.
+    /// Number of elements in a padded row.
     row: usize,
-    /// Scalars of a padded image.
+    /// Number of elements in a padded image.
     image: usize,
 }
 
@@ -91,20 +95,21 @@ impl Windows {
         Self { images: padded, row, image }
     }
 
-    /// Starts of the lines of places.
+    /// Iterates over the offset of the first window in each output row.
     fn lines<'a>(&'a self, g: &'a Geometry) -> impl Iterator<Item = usize> + 'a {
         let count = self.images.len() / self.image;
         (0..count * g.rows).map(|i| i / g.rows * self.image + i % g.rows * g.window.stride * self.row)
     }
 
-    /// Starts of the windows.
+    /// Returns the offset of every window.
     fn places(&self, g: &Geometry) -> Vec<usize> {
         let step = g.window.stride * g.channels;
         self.lines(g).flat_map(|line| (0..g.columns).map(move |x| line + x * step)).collect()
     }
 }
 
-/// Writes to `y` the convolution of images with filters `[side, side, c, f]`; calls `each` with parts of it.
+/// Convolves the images `x` with filters `[side, side, c, f]` into `y`. Calls `each` on every finished part
+/// of `y`.
 fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl Fn(&mut [f32])) {
     if winograd::pays(g) {
         winograd::convolve(g, x, weight, y, &each);
@@ -113,7 +118,7 @@ fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: impl F
     }
 }
 
-/// Convolves as [`convolve`] does, with packed filters (see [`pack`]).
+/// Convolves directly, without Winograd, using filters from [`pack`].
 fn slide(g: &Geometry, x: &[f32], filters: &Packed, y: &mut [f32], each: impl Fn(&mut [f32])) {
     let run = g.window.side * g.channels;
     let side = g.window.side;
@@ -136,12 +141,12 @@ fn slide(g: &Geometry, x: &[f32], filters: &Packed, y: &mut [f32], each: impl Fn
     }
 }
 
-/// Lines of the window that one pass of the kernel takes.
+/// Returns the number of window rows processed in one kernel pass.
 fn lines_at_once(g: &Geometry) -> usize {
     (DEPTH / (g.window.side * g.channels)).clamp(1, g.window.side)
 }
 
-/// Filters `[side, side, c, f]` for [`slide`].
+/// Packs filters `[side, side, c, f]` for [`slide`].
 fn pack(g: &Geometry, weight: &[f32]) -> Packed {
     let side = g.window.side;
     let lines = lines_at_once(g);
@@ -149,7 +154,7 @@ fn pack(g: &Geometry, weight: &[f32]) -> Packed {
     Packed::by_blocks(Matrix::rows(weight, g.filters), g.filters, blocks.collect())
 }
 
-/// Adds to `dw` `[side, side, c, f]` the gradient from some images and the gradient of their results.
+/// Adds the filter gradient to `dw` `[side, side, c, f]`, given the images `x` and the output gradient `dy`.
 fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
     if winograd::pays(g) {
         return winograd::weight_gradient(g, x, dy, dw);
@@ -287,7 +292,7 @@ impl Operation for Conv {
     }
 }
 
-/// Gradients of filters and, where there is one, bias.
+/// Returns the gradients of the filters and, if present, the bias.
 fn parameter_gradients(g: &Geometry, inputs: &[Tensor], dy: &[f32]) -> Vec<Tensor> {
     let mut dw = Buffer::zeros(inputs[1].len());
     weight_gradient(g, inputs[0].values(), dy, &mut dw);
@@ -295,7 +300,7 @@ fn parameter_gradients(g: &Geometry, inputs: &[Tensor], dy: &[f32]) -> Vec<Tenso
     std::iter::once(Tensor::new(dw, inputs[1].shape())).chain(bias).collect()
 }
 
-/// The images' gradients of filters and, where there is one, bias.
+/// Returns the per-example gradients of the filters and, if present, the bias.
 fn apart(g: &Geometry, inputs: &[Tensor], dy: &[f32]) -> (Apart, Option<Apart>) {
     let one = Geometry { batch: 1, ..*g };
     let mut filters = Apart::zeros(g.batch, inputs[1].len());
@@ -311,7 +316,7 @@ fn apart(g: &Geometry, inputs: &[Tensor], dy: &[f32]) -> (Apart, Option<Apart>) 
     (filters, bias)
 }
 
-/// Bias and rectifier, in place.
+/// Adds the bias and applies the ReLU, in place.
 #[inline(always)]
 fn finish(y: &mut [f32], bias: Option<&[f32]>, relu: bool) {
     match (bias, relu) {
@@ -426,7 +431,7 @@ mod tests {
         check_gradients(&inputs, &|t| conv(&t[0], &t[1], None, window, false), &|v| naive(v, case, false));
     }
 
-    /// Where the terms of an example cancel, the same sum in another order is another number.
+    /// If an example's terms cancel, summing them in a different order gives a different result.
     #[test]
     fn what_is_added_has_the_norm_that_was_measured() {
         let (examples, side) = (6, 14);

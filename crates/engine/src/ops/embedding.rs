@@ -1,4 +1,4 @@
-//! Look-up of rows by index, with the gradient scattered back.
+//! Embedding lookup. The backward pass scatters the gradient into the table's rows.
 
 use crate::buffer::Buffer;
 use crate::cuda;
@@ -6,14 +6,15 @@ use crate::shards::Characters;
 use crate::tape::{Operation, apply};
 use crate::tensor::{Result, Tensor, bail};
 
-/// Rows in memory.
+/// An embedding lookup whose token ids are in host memory.
 #[derive(Debug)]
 struct Embedding {
     rows: Vec<u32>,
     length: usize,
 }
 
-/// `table` is `[n, width]`, `rows` holds sequences of `length`; the result is `[sequences, length, width]`.
+/// Looks up the token ids `rows`, which form sequences of `length`, in `table` `[n, width]`. The result is
+/// `[sequences, length, width]`.
 pub(crate) fn embedding(table: &Tensor, rows: Characters<'_>, length: usize) -> Result<Tensor> {
     match rows {
         Characters::Host(rows) => apply(Embedding { rows: rows.to_vec(), length }, &[table]),

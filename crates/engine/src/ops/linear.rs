@@ -1,4 +1,4 @@
-//! Fully connected layer `y = x Wᵀ + b`, with the rectifier fused in when asked for.
+//! Fully connected layer `y = x Wᵀ + b`, with an optional fused ReLU.
 
 use super::gemm::{Matrix, Target, product};
 use super::{column_sums, rectify, rectify_gradient, square, weigh};
@@ -14,7 +14,8 @@ struct Linear {
     relu: bool,
 }
 
-/// `x` is `[.., k]`, `weight` `[n, k]`, `bias` `[n]`; the result is `[.., n]`.
+/// Applies a fully connected layer to `x` `[.., k]`, with `weight` `[n, k]` and `bias` `[n]`. The result is
+/// `[.., n]`.
 pub(crate) fn linear(x: &Tensor, weight: &Tensor, bias: Option<&Tensor>, relu: bool) -> Result<Tensor> {
     match bias {
         Some(bias) => apply(Linear { relu }, &[x, weight, bias]),
@@ -92,15 +93,15 @@ impl Operation for Linear {
         let weight = &operands[1];
         let [outputs, inputs] = weight.dims()?;
         if x.len() != examples * inputs {
-            // Several rows for an example: its terms may cancel, and one pass for each is right.
+            // With several rows per example, terms may cancel, so fall back to one pass per example.
             return Ok(None);
         }
         let mut dy = Buffer::copy(gradient.values());
         if self.relu {
             rectify_gradient(&mut dy, result.values());
         }
-        // The gradient of the weight is an outer product, whose norm needs no product (Goodfellow 2015,
-        // arXiv:1510.01799).
+        // Each example's weight gradient is an outer product, so its norm is the product of two vector norms
+        // (Goodfellow 2015, arXiv:1510.01799).
         let plus = if operands.len() > 2 { 1.0 } else { 0.0 };
         let shares = x.chunks_exact(inputs).zip(dy.chunks_exact(outputs));
         let squares = shares.map(|(x, dy)| square(dy) * (square(x) + plus)).collect();
@@ -130,7 +131,7 @@ fn input_gradient(operands: &[Tensor], dy: &[f32]) -> Option<Tensor> {
     })
 }
 
-/// Gradients of weight and, where there is one, bias.
+/// Returns the gradients of the weight and, if present, the bias.
 fn parameter_gradients(operands: &[Tensor], dy: &[f32]) -> Vec<Tensor> {
     let x = &operands[0];
     let weight = &operands[1];

@@ -1,25 +1,25 @@
-//! The loss that training makes small: softmax cross-entropy for classes, the squared error for numbers. Loss, hits and
-//! the gradient of the network's output in one pass.
+//! The training losses: softmax cross-entropy for classification and squared error for regression. One pass
+//! computes the loss, the accuracy and the gradient of the network's output.
 //!
-//! Not a graph node: training starts its backward pass from the gradient that is computed here, so
-//! that loss and hits can be summed in f64 and integers.
+//! The loss is not recorded on the tape. The backward pass starts from the gradient computed here, which lets
+//! the loss be summed in f64 and the correct predictions as integers.
 
 use super::math;
 use data::of_quantity;
 use simd::vectorised;
 
-/// Loss that is made small.
+/// The loss function that training minimises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loss {
     /// Softmax cross-entropy of the label's class.
     CrossEntropy,
-    /// Square of the difference from the label's number.
+    /// The squared difference from the regression target.
     SquaredError,
 }
 
 impl Loss {
-    /// Sums over the rows of `outputs`, one for each label. Where `gradient` is given it is overwritten by `scale` times the
-    /// gradient of the loss's sum. `weights`: of the classes; all are 1 if there are none.
+    /// Sums the loss over the rows of `outputs`, one per label. If `gradient` is given, writes `scale` times
+    /// the gradient of that sum to it. `weights` are the class weights, and an empty slice means all 1.
     pub(crate) fn tally(
         self,
         outputs: &[f32],
@@ -34,12 +34,12 @@ impl Loss {
     }
 }
 
-/// Sums over the rows of one shard.
+/// The loss and accuracy totals of one shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Tally {
-    /// Sum of the rows' cross-entropies, natural logarithm.
+    /// The sum of the rows' losses. Cross-entropy is in nats.
     pub(crate) loss: f64,
-    /// Rows whose largest logit (the first of equals) is the label.
+    /// Number of rows whose largest logit is at the label. Ties go to the first logit.
     pub(crate) correct: u64,
 }
 

@@ -1,12 +1,12 @@
-//! An LSTM layer over a whole sequence, with its backward pass through time.
+//! An LSTM layer over a whole sequence, with backpropagation through time.
 //!
-//! The inputs of all steps are projected by one product; what is left per step is one small product and the passes
-//! over its gates. Gates lie in PyTorch's order: input, forget, cell, output. They are the largest thing by far, and
-//! stay in one place: projected, completed, activated, and at last replaced by their gradient. A GPU projects by a
-//! linear layer and has a recurrence of its own.
+//! One matrix product projects the inputs of all time steps. Each step then needs one small product and a few
+//! passes over its gates. The gates are in PyTorch's order: input, forget, cell, output. They are by far the
+//! largest data, so one buffer holds the projection, the pre-activations, the activations and finally the
+//! gradient. On a GPU, a linear layer does the projection and a separate operation does the recurrence.
 //!
-//! Operands lie sequence after sequence, so that the rows of one step are many pages apart and have the same few
-//! places in the caches. What a step multiplies and keeps lies step after step, in rows that are one line longer.
+//! The operands are batch-major, so the rows of one time step are pages apart and compete for the same cache
+//! sets. The working buffers are therefore time-major, with each row padded by one cache line.
 
 use super::add;
 use super::gemm::{Matrix, Packed, Target, product, product_packed};
@@ -19,7 +19,7 @@ use crate::tensor::{Result, Tensor, bail};
 use simd::vectorised;
 use std::cell::RefCell;
 
-/// Weights `[4h, _]` and bias `[4h]` that lead to the gates.
+/// The weight `[4h, _]` and bias `[4h]` of one projection onto the gates.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Projection<'a> {
     pub(crate) weight: &'a Tensor,
@@ -36,7 +36,7 @@ pub(crate) fn lstm(x: &Tensor, of_input: Projection<'_>, of_state: Projection<'_
     apply(Lstm::default(), &[x, of_input.weight, of_input.bias, of_state.weight, of_state.bias])
 }
 
-/// Keeps the trace until the backward pass uses it up.
+/// The LSTM operation. It holds the forward trace until the backward pass consumes it.
 #[derive(Debug, Default)]
 struct Lstm(RefCell<Option<Trace>>);
 
@@ -63,35 +63,35 @@ impl Sizes {
         Ok(Self { batch, steps, inputs, hidden })
     }
 
-    /// Distance of the rows of gates.
+    /// Returns the row stride of the gate buffer.
     fn wide(self) -> usize {
         4 * self.hidden + LINE
     }
 
-    /// Distance of the rows of what gates are made from.
+    /// Returns the row stride of the buffer of hidden states and inputs.
     fn narrow(self) -> usize {
         (self.inputs + self.hidden).next_multiple_of(LINE) + LINE
     }
 
-    /// The row of operands that belongs to a row of the trace.
+    /// Maps a time-major row of the trace to the batch-major row of the operands.
     fn given(self, kept: usize) -> usize {
         kept % self.batch * self.steps + kept / self.batch
     }
 }
 
-/// Values of all steps, one step after the other.
+/// The intermediate values of all time steps, in time-major order.
 #[derive(Debug)]
 struct Trace {
     sizes: Sizes,
-    /// The hidden state before a step and its input, side by side; one step more holds the last state.
+    /// Each step's previous hidden state followed by its input. One extra step holds the final state.
     sources: Buffer,
-    /// Activated gates; after the way back their gradient before activation.
+    /// The activated gates. The backward pass replaces them with the gradients of their pre-activations.
     gates: Buffer,
-    /// Cell states, from the zeros before the first step on.
+    /// The cell states, starting with the initial zeros.
     cells: Buffer,
 }
 
-/// Four equal parts of a row of gates.
+/// Splits a row into the input, forget, cell and output gates.
 #[inline(always)]
 fn quarters(row: &mut [f32]) -> [&mut [f32]; 4] {
     let (low, high) = row.split_at_mut(row.len() / 2);
@@ -100,8 +100,8 @@ fn quarters(row: &mut [f32]) -> [&mut [f32]; 4] {
     [i, f, g, o]
 }
 
-/// One step of one sequence: activates `gates` in place, writes cell and hidden state. Loops of one function each are
-/// short enough for the processor to work on several turns at once.
+/// Runs one time step of one sequence. Activates `gates` in place and writes the cell and hidden state. Each
+/// loop applies a single function, so that the CPU can overlap its iterations.
 #[inline(always)]
 fn activate(gates: &mut [f32], before: &[f32], cell: &mut [f32], hidden: &mut [f32]) {
     let [i, f, g, o] = quarters(gates);
@@ -119,19 +119,19 @@ fn activate(gates: &mut [f32], before: &[f32], cell: &mut [f32], hidden: &mut [f
     }
 }
 
-/// One step of one sequence, backwards.
+/// The inputs of the backward pass for one time step of one sequence.
 struct Step<'a> {
     before: &'a [f32],
     cell: &'a [f32],
-    /// Gradient that reaches this step's hidden state from above.
+    /// The gradient of this step's hidden state from the next layer.
     above: &'a [f32],
-    /// Gradient that reaches this step's hidden state from the next step.
+    /// The gradient of this step's hidden state from the next time step.
     next: &'a [f32],
 }
 
 impl Step<'_> {
-    /// Replaces the gates by their gradient before activation, and turns the cell's gradient after this step into the
-    /// one before it. `squashed` is room for a row.
+    /// Replaces `gates` with the gradients of their pre-activations, and propagates the cell gradient
+    /// `carried` back by one step. `squashed` is scratch space for one row.
     #[inline(always)]
     fn back(&self, gates: &mut [f32], carried: &mut [f32], squashed: &mut [f32]) {
         for (squashed, cell) in squashed.iter_mut().zip(self.cell) {
@@ -156,7 +156,7 @@ impl Step<'_> {
 }
 
 impl Trace {
-    /// A trace whose gates hold the projected inputs and the bias.
+    /// Creates a trace whose gates hold the projected inputs plus the bias.
     fn new(sizes: Sizes, x: &[f32], weight: &[f32], bias: &[f32]) -> Self {
         let Sizes { batch: b, steps: t, inputs: n, hidden: h } = sizes;
         let mut sources = Buffer::any((t + 1) * b * sizes.narrow());
@@ -177,7 +177,7 @@ impl Trace {
         Self { sizes, sources, gates, cells }
     }
 
-    /// Goes through the steps; gives the hidden states.
+    /// Runs the recurrence and returns the hidden states.
     fn forward(&mut self, weight: &[f32]) -> Buffer {
         let Sizes { batch: b, steps: t, hidden: h, .. } = self.sizes;
         let wide = self.sizes.wide();
@@ -209,7 +209,7 @@ impl Trace {
         hidden
     }
 
-    /// Goes back through the steps, given the gradient of the hidden states; gives that of a bias.
+    /// Backpropagates through time from the gradient of the hidden states. Returns the bias gradient.
     fn backward(&mut self, weight: &[f32], above: &[f32]) -> Buffer {
         let Sizes { batch: b, steps: t, hidden: h, .. } = self.sizes;
         let wide = self.sizes.wide();
@@ -243,7 +243,8 @@ impl Trace {
         bias
     }
 
-    /// Gradients of the weights of inputs and of states, after the way back: one product over all steps for both.
+    /// Returns the gradients of the input and recurrent weights, from one product over all steps. Call it
+    /// after `backward`.
     fn weight_gradients(&self) -> (Buffer, Buffer) {
         let Sizes { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
         let mut both = Buffer::any(4 * h * (h + n));
@@ -259,7 +260,7 @@ impl Trace {
         (of_input, of_state)
     }
 
-    /// Gradient of the inputs, after the way back.
+    /// Returns the gradient of the inputs. Call it after `backward`.
     fn input_gradient(&self, weight: &[f32]) -> Buffer {
         let Sizes { batch: b, steps: t, inputs: n, hidden: h } = self.sizes;
         let mut by_step = Buffer::any(t * b * n);
@@ -361,7 +362,7 @@ mod tests {
 
     #[test]
     fn random_shapes_match_plain_loops_and_differences() {
-        // One step sees no earlier state: its weights have no gradient to compare.
+        // Use at least two steps, because the recurrent weights get no gradient from a single one.
         shapes(16, &(1..=3_usize, 2..=6_usize, 1..=4_usize, 1..=5_usize), |(b, t, n, h)| check([b, t, n, h]));
     }
 

@@ -1,8 +1,8 @@
-//! Elementary functions as straight-line arithmetic.
+//! Elementary functions as branch-free arithmetic.
 //!
-//! The C library's versions cost a call per element and differ between systems in the last bit; these
-//! vectorise and give equal bytes wherever f32 arithmetic does. Each is good to a few units in the
-//! last place of 1.
+//! The C library's versions cost a call per element and differ between systems in the last bit. These
+//! versions vectorise, and are bit-identical wherever f32 arithmetic is. Each has an error of a few ULPs
+//! of 1.
 
 #![allow(
     clippy::inline_always,
@@ -43,14 +43,14 @@ pub(super) fn tanh(x: f32) -> f32 {
     1.0 - 2.0 / (1.0 + exp(2.0 * x))
 }
 
-/// Density of the standard normal distribution, kept far above the subnormal numbers, which are slow.
+/// The standard normal density, clamped from below to avoid slow subnormal numbers.
 #[inline(always)]
 pub(super) fn normal_density(x: f32) -> f32 {
     0.398_942_3 * exp((-0.5 * x * x).max(-40.0))
 }
 
-/// Distribution function of the standard normal distribution from its density at `x`, absolute error below 4e-7
-/// (Abramowitz and Stegun, 26.2.17).
+/// Computes the standard normal CDF from the density at `x`, with an absolute error below 4e-7 (Abramowitz
+/// and Stegun, 26.2.17).
 #[inline(always)]
 pub(super) fn normal_distribution(x: f32, density: f32) -> f32 {
     let t = 1.0 / (1.0 + 0.231_641_9 * x.abs());
@@ -63,8 +63,8 @@ pub(super) fn normal_distribution(x: f32, density: f32) -> f32 {
     if x < 0.0 { tail } else { 1.0 - tail }
 }
 
-/// Sum of `f` over pairs of elements: sixteen lanes, then pairwise. The order is fixed, the loop
-/// vectorises, and it rounds less than one running sum.
+/// Sums `f` over pairs of elements in sixteen lanes, then adds the lanes pairwise. The order is fixed, the
+/// loop vectorises, and the rounding error is smaller than with one running sum.
 #[inline(always)]
 pub(crate) fn sum_pairs(a: &[f32], b: &[f32], f: impl Fn(f32, f32) -> f32) -> f32 {
     let mut lanes = [0.0f32; 16];

@@ -1,8 +1,8 @@
-//! Layers' kernels: forward and gradient of each, recorded and run backwards by the tape.
+//! The CPU kernels for the forward and backward pass of each layer.
 //!
-//! Every kernel is single-threaded and sums in a fixed order, so equal
-//! inputs give equal bytes; parallelism lives one level up, in `shards.rs`. Images are stored
-//! channels-last: rows of pixels are then contiguous for the matrix product, whatever the batch.
+//! Every kernel is single-threaded and sums in a fixed order, so results are bit-for-bit reproducible.
+//! Parallelism is handled by `shards.rs`. Images are stored channels-last, which makes pixel rows contiguous
+//! for the matrix product at any batch size.
 
 #![allow(
     clippy::inline_always,
@@ -29,7 +29,7 @@ mod winograd;
 use super::buffer::Buffer;
 use simd::vectorised;
 
-/// Negative values become 0.
+/// Applies a ReLU in place.
 #[inline(always)]
 fn rectify(values: &mut [f32]) {
     for v in values {
@@ -37,7 +37,7 @@ fn rectify(values: &mut [f32]) {
     }
 }
 
-/// Zeroes a gradient at the places at which the rectifier let nothing through.
+/// Backpropagates through a ReLU by zeroing the gradient wherever `result` is not positive.
 fn rectify_gradient(gradient: &mut [f32], result: &[f32]) {
     vectorised(
         #[inline(always)]
@@ -82,8 +82,8 @@ fn column_sums(matrix: &[f32], width: usize) -> Buffer {
     sums
 }
 
-/// Sum of squares, in f64: no square of an f32 overflows or vanishes there, and the sum of any layer is good
-/// to 1e-10.
+/// Returns the sum of squares in f64. The square of an f32 cannot overflow or underflow in f64, and the sum
+/// for any layer is accurate to 1e-10.
 pub(super) fn square(values: &[f32]) -> f64 {
     vectorised(
         #[inline(always)]

@@ -1,6 +1,7 @@
-//! Group normalisation of channels-last images (rectifier fused in) and layer normalisation of rows.
+//! Group normalisation of channels-last images with a fused ReLU, and layer normalisation of rows.
 //!
-//! Both subtract the mean before squaring, because a one-pass variance cancels when the mean is large.
+//! Both subtract the mean before squaring, because a one-pass variance loses precision when the mean is
+//! large.
 
 use super::{add_rows, math, rectify, rectify_gradient};
 use crate::buffer::Buffer;
@@ -18,7 +19,8 @@ struct GroupNorm {
     relu: bool,
 }
 
-/// `x` is `[b, h, w, c]`, `weight` and `bias` are `[c]`; `groups` divides `c`.
+/// Applies group normalisation to `x` `[b, h, w, c]`. `weight` and `bias` are `[c]`, and `groups` must divide
+/// `c`.
 pub(crate) fn group_norm(
     x: &Tensor,
     weight: &Tensor,
@@ -29,13 +31,13 @@ pub(crate) fn group_norm(
     apply(GroupNorm { groups, relu }, &[x, weight, bias])
 }
 
-/// `x` is `[.., c]`, `weight` and `bias` are `[c]`.
+/// Applies layer normalisation to `x` `[.., c]`. `weight` and `bias` are `[c]`.
 pub(crate) fn layer_norm(x: &Tensor, weight: &Tensor, bias: &Tensor) -> Result<Tensor> {
     apply(LayerNorm, &[x, weight, bias])
 }
 
 impl GroupNorm {
-    /// Mean and inverse deviation of each channel's group, repeated for each channel.
+    /// Returns the mean and inverse standard deviation of each group, repeated for each of its channels.
     #[inline(always)]
     fn statistics(self, image: &[f32], channels: usize) -> (Vec<f32>, Vec<f32>) {
         let mut mean = vec![0.0; channels];
@@ -64,7 +66,7 @@ impl GroupNorm {
         }
     }
 
-    /// Gradient of one image; adds to those of weight and bias.
+    /// Writes the gradient of one image to `dx`, and adds its weight and bias gradients to `dw` and `db`.
     #[inline(always)]
     fn image_gradient(self, image: Image<'_>, dx: &mut [f32], dw: &mut [f32], db: &mut [f32]) {
         let Image { x, dy, weight } = image;
@@ -262,7 +264,7 @@ mod tests {
     use crate::ops::testing::{check_gradients, numbers, shapes, tensor};
     use proptest::strategy::Strategy;
 
-    /// Normalises the elements `i` for which `group(i)` is equal.
+    /// Reference implementation that normalises together all elements with the same `group(i)`.
     fn naive(v: &[Vec<f64>], group: &dyn Fn(usize) -> usize, relu: bool) -> Vec<f64> {
         let (x, c) = (&v[0], v[1].len());
         (0..x.len())
@@ -316,7 +318,7 @@ mod tests {
 
     #[test]
     fn random_shapes_match_plain_loops_and_differences() {
-        // A group of one element is its own mean: there is nothing to compare.
+        // A group with one element normalises to a constant, so it has no gradient to compare.
         let several = (1..=2_usize, 1..=4_usize, 1..=4_usize, 1..=3_usize, 1..=3_usize)
             .prop_filter("a group has several elements", |(_, h, w, share, _)| h * w * share > 1);
         shapes(16, &several, |(b, h, w, share, groups)| {

@@ -1,7 +1,6 @@
-//! The sizes of a convolution, and where the patches of a channels-last image lie.
+//! The dimensions of a convolution, and the positions of its patches in a channels-last image.
 //!
-//! A patch consists of `side` contiguous runs of pixels, so that adding patches back to where they came
-//! from (col2im) adds whole runs.
+//! A patch consists of `side` contiguous runs of pixels, so col2im can add whole runs back to the image.
 
 use crate::tensor::{Result, Tensor, bail};
 
@@ -17,14 +16,14 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// How many places the window has along `extent` pixels; `None` if it does not fit.
+    /// Returns the number of window positions along `extent` pixels, or `None` if the window does not fit.
     pub(crate) fn places(self, extent: usize) -> Option<usize> {
         Some((extent + 2 * self.padding).checked_sub(self.side)? / self.stride + 1)
     }
 }
 
-/// Places that are computed at once: enough for the product to run at full speed, few enough for the
-/// padded images to stay near the second-level cache.
+/// Target number of output positions per group of images. It is large enough for an efficient product, and
+/// small enough that the padded images roughly fit in the L2 cache.
 const ROWS: usize = 256;
 
 /// Sizes of one convolution.
@@ -60,17 +59,17 @@ impl Geometry {
         self.rows * self.columns
     }
 
-    /// Scalars in one input image.
+    /// Returns the number of elements in one input image.
     pub(super) fn image(&self) -> usize {
         self.height * self.width * self.channels
     }
 
-    /// Scalars in one patch.
+    /// Returns the number of elements in one patch.
     pub(crate) fn patch(&self) -> usize {
         self.window.side * self.window.side * self.channels
     }
 
-    /// Images that are computed at once.
+    /// Returns the number of images processed per group.
     pub(super) fn group(&self) -> usize {
         let rounds = self.batch.div_ceil(ROWS.div_ceil(self.places())).max(1);
         self.batch.div_ceil(rounds).max(1)
@@ -103,7 +102,7 @@ impl Geometry {
         }
     }
 
-    /// Adds the rows of `patches` to where they came from in `image`.
+    /// Adds each row of `patches` to its position in `image` (col2im).
     #[inline(always)]
     pub(super) fn scatter(&self, patches: &[f32], image: &mut [f32]) {
         self.runs(

@@ -1,7 +1,7 @@
-//! Pooling of channels-last images: maximum with the stored place of the maximum, and global mean.
+//! Max pooling, global average pooling and flattening of channels-last images.
 //!
-//! candle's own `max_pool2d` divides the gradient by the window's area and shares it among ties; here
-//! the whole gradient goes to the first maximum, as in PyTorch.
+//! As in PyTorch, the whole gradient of a max pooling window goes to its first maximum. It is not shared
+//! among ties.
 
 use super::patches::Window;
 use crate::buffer::Buffer;
@@ -15,16 +15,16 @@ use std::ops::Range;
 #[derive(Debug)]
 struct MaxPool {
     window: Window,
-    /// Place of the maximum in its window, for each output.
+    /// The position of the maximum within each window.
     chosen: Vec<u8>,
 }
 
-/// `[b, h, w, c]` to `[b, h', w', c]`; padding never wins.
+/// Applies max pooling, from `[b, h, w, c]` to `[b, h', w', c]`. Padding is never selected as the maximum.
 pub(crate) fn max_pool(x: &Tensor, window: Window) -> Result<Tensor> {
     apply(MaxPool { window, chosen: Vec::new() }, &[x])
 }
 
-/// `[b, h, w, c]` to `[b, c]`.
+/// Averages each channel over the image, from `[b, h, w, c]` to `[b, c]`.
 pub(crate) fn global_mean(x: &Tensor) -> Result<Tensor> {
     apply(GlobalMean, &[x])
 }
@@ -34,11 +34,11 @@ pub(crate) fn flatten(x: &Tensor) -> Result<Tensor> {
     apply(Flatten, &[x])
 }
 
-/// Channels that are compared at once. Lanes beyond the last channel see the next pixel, and are overwritten by its
-/// result.
+/// Number of channels compared at once. Lanes beyond the last channel read the next pixel, whose own result
+/// overwrites them later.
 const LANES: usize = 8;
 
-/// One place of the window on an image.
+/// One position of the pooling window.
 struct Patch {
     /// Offset of the result's pixel.
     result: usize,
@@ -48,7 +48,7 @@ struct Patch {
     inside: [Range<usize>; 2],
 }
 
-/// Calls `f` with each place of a window, in the order of the results.
+/// Calls `f` for each window position, in output order.
 #[inline(always)]
 fn slide(window: Window, dims: [usize; 4], mut f: impl FnMut(Patch)) -> Result<()> {
     let [batch, height, width, c] = dims;
@@ -79,7 +79,7 @@ fn lanes(values: &[f32]) -> [f32; LANES] {
         .unwrap_or_else(|| std::array::from_fn(|i| values.get(i).copied().unwrap_or(0.0)))
 }
 
-/// Writes as many lanes as there is room for.
+/// Writes as many lanes as fit in `to`.
 #[inline(always)]
 fn put<T: Copy>(to: &mut [T], lanes: [T; LANES]) {
     match to.first_chunk_mut() {
@@ -113,7 +113,7 @@ impl Operation for MaxPool {
                     #[inline(always)]
                     |Patch { result, corner, inside: [down, across] }| {
                         for channel in (0..c).step_by(LANES) {
-                            // The first place wins unless a later one is larger; NaN always wins.
+                            // Ties go to the first position. A NaN is always selected, so that it propagates.
                             let mut best = [f32::NEG_INFINITY; LANES];
                             let mut which = [(down.start * side + across.start) as u32; LANES];
                             for i in down.clone() {
@@ -226,7 +226,7 @@ impl Operation for Flatten {
     }
 }
 
-/// Writes the transpose of `from`, whose rows have `width` elements; square by square, for the caches.
+/// Transposes `from`, whose rows have `width` elements, into `to`. Works in tiles for cache efficiency.
 pub(crate) fn transpose(from: &[f32], to: &mut [f32], width: usize) {
     const SIDE: usize = 16;
     let height = from.len() / width;

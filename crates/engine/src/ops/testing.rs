@@ -1,11 +1,12 @@
-//! Helpers for the tests of the operations: numbers, random shapes, and gradients from plain loops in f64.
+//! Test helpers for the operations: pseudo-random numbers and shapes, and gradient checks against f64
+//! reference implementations.
 
 use crate::tape::Tape;
 use crate::tensor::{Result, Tensor};
 use proptest::strategy::Strategy;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
-/// Calls `check` with that many shapes, which are the same every time; of those that fail the smallest is told.
+/// Calls `check` with `cases` deterministic random shapes. On failure, reports the smallest failing shape.
 pub(crate) fn shapes<S: Strategy>(cases: u32, of: &S, check: impl Fn(S::Value)) {
     let config = Config { cases, failure_persistence: None, ..Config::default() };
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
@@ -16,7 +17,7 @@ pub(crate) fn shapes<S: Strategy>(cases: u32, of: &S, check: impl Fn(S::Value)) 
     tried.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// `n` numbers in (-1, 1) that look random; equal seeds, equal numbers.
+/// Returns `n` deterministic pseudo-random numbers in (-1, 1).
 pub(crate) fn numbers(n: usize, seed: u64) -> Vec<f32> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0xD1B5_4A32_D192_ED03;
     (0..n)
@@ -34,7 +35,7 @@ pub(crate) fn tensor(values: &[f32], shape: &[usize]) -> Result<Tensor> {
     Ok(Tensor::leaf(values.to_vec(), shape))
 }
 
-/// Compares to `tolerance`, relative to the largest wanted magnitude (at least 1).
+/// Asserts that the values agree within `tolerance`, relative to the largest expected magnitude (at least 1).
 pub(crate) fn assert_close(got: &[f32], want: &[f64], tolerance: f64) {
     assert_eq!(got.len(), want.len());
     let scale = want.iter().fold(1.0f64, |a, v| a.max(v.abs()));

@@ -1,4 +1,4 @@
-//! Promises of the engine about sizes, threads, errors and learning.
+//! Tests the engine's parameter counts, thread independence, error handling and ability to learn.
 
 use super::{FEATURES, TEXT, batch, gradient, images, small, symmetric, weights};
 use crate::{EngineError, Model, Outcome};
@@ -44,7 +44,7 @@ fn tensors_lie_in_sorted_order_and_fill_the_vector() {
 #[test]
 fn results_are_the_same_bytes_on_any_number_of_threads() {
     for (name, spec, info) in small() {
-        // 60 examples make three shards; ResNet is slow, and 30 make two.
+        // 60 examples give three shards. ResNet is slow, so it uses 30, which give two.
         let batch = batch(&info, if name.starts_with("resnet") { 30 } else { 60 });
         let results: Vec<_> = [1, 2, 4]
             .into_iter()
@@ -91,7 +91,7 @@ fn initial_weights_follow_seed_and_name_alone() {
     let (short, long) = (model(&[8]), model(&[8, 3]));
     assert_eq!(short.initial(1), short.initial(1));
     assert_ne!(short.initial(1), short.initial(2));
-    // fc1.bias and fc1.weight come first in both and do not care what follows.
+    // fc1.bias and fc1.weight come first in both models and must not depend on the later layers.
     assert_eq!(short.initial(1)[..56], long.initial(1)[..56]);
 
     let w = Model::new(&ModelSpec::Linear {}, &digits()).unwrap().initial(3);
@@ -106,7 +106,7 @@ fn initial_distributions_are_pytorchs() {
     let text = DataInfo::Text { vocabulary: 90, sequence: 80 };
     let lstm = ModelSpec::CharLstm { embedding: 64, hidden: 100, layers: 1 };
     let gpt = ModelSpec::CharGpt { width: 64, heads: 2, layers: 1 };
-    // Tensor, deviation, largest magnitude allowed.
+    // Each case lists a tensor, its expected standard deviation and its largest allowed magnitude.
     for (spec, name, deviation, limit) in [
         (&lstm, "embedding.weight", 1.0, 6.0),
         (&lstm, "lstm.weight_ih_l0", 0.1 / 3f64.sqrt(), 0.1),
@@ -136,7 +136,7 @@ fn initial_distributions_are_pytorchs() {
     }
 }
 
-/// Three clouds, or text that repeats a pattern: a few steps must learn it.
+/// A few steps must learn three clusters of points, or a text with a repeating pattern.
 #[test]
 fn training_reduces_the_loss() {
     for (name, spec, info) in small() {
@@ -205,7 +205,7 @@ fn unfit_models_are_refused_with_the_reason() {
         let message = refusal(&spec, &info);
         assert!(message.contains(expected), "{message}");
     }
-    // The smallest that the messages promise do work.
+    // The minimum sizes stated in the error messages must work.
     for (spec, info) in [
         (ModelSpec::Lenet {}, images(1, 12, 12)),
         (ModelSpec::Cnn {}, images(1, 4, 4)),

@@ -1,11 +1,11 @@
-//! Clipped sums of single examples' gradients against one pass for each example.
+//! Compares the batched sum of clipped gradients with a separate pass per example.
 
 use super::{batch, small, weights};
 use crate::ops::testing::assert_close;
 use crate::{Clip, EngineError, Model};
 use data::{Batch, Inputs};
 
-/// The batch's examples, each a batch.
+/// Splits a batch into batches of one example.
 fn singles(batch: &Batch) -> Vec<Batch> {
     let share = |length: usize, i: usize| length / batch.size * i..length / batch.size * (i + 1);
     (0..batch.size)
@@ -37,7 +37,7 @@ fn every_model_matches_one_pass_for_each_example() {
         let want: Vec<f64> = single.iter().map(norm).collect();
         let mut sorted = want.clone();
         sorted.sort_by(f64::total_cmp);
-        // Between the norms: some examples are clipped, some are not.
+        // Choose a clipping norm that some examples exceed and others do not.
         let clip = f64::midpoint(sorted[0], sorted[sorted.len() - 1]);
         let mut sum = vec![0.0f64; w.len()];
         for (g, norm) in single.iter().zip(&want) {
@@ -49,7 +49,7 @@ fn every_model_matches_one_pass_for_each_example() {
             assert!((norm / want - 1.0).abs() < 1e-4, "{name}, example {i}: norm {norm}, alone {want}");
         }
         assert_eq!(clipped.norms.len(), batch.size, "{name}");
-        // An example's part depends on no other: else one that is left out would move the others, too.
+        // An example's contribution must not depend on the others, or removing one would change them all.
         for (one, norm) in singles(&batch).iter().zip(&clipped.norms) {
             let alone = model.clipped_gradient(&w, one, clip, &mut vec![0.0; w.len()]).unwrap();
             assert_eq!(alone.norms[0].to_bits(), norm.to_bits(), "{name}");

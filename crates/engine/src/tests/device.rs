@@ -1,4 +1,4 @@
-//! Every operation, every model and every plan on a GPU, where there is one.
+//! Tests every operation, model and plan on a GPU.
 
 use crate::cuda::{Choice, Finding, check};
 

@@ -1,13 +1,13 @@
-//! Each model's gradient against central differences of its own loss.
+//! Compares each model's gradient with central differences of its loss.
 
 use super::{batch, gradient, small, symmetric, weights};
 use crate::Model;
 
-/// Tensors that are tried per model; those of ResNet alike are many, and each try costs four passes.
+/// Number of tensors checked per model. ResNet has many similar ones, and each check costs four passes.
 const TRIED: usize = 12;
 
-/// Checks for every tensor that the loss changes as the gradient says, both along the gradient (a wrong scale
-/// or a missing term shows) and along random signs (a wrong direction shows).
+/// Checks that the loss changes as the gradient predicts. A step along the gradient reveals a wrong scale or
+/// a missing term, and a step along random signs reveals a wrong direction.
 #[test]
 fn gradients_match_differences_of_the_loss() {
     for (name, spec, info) in small() {
@@ -44,7 +44,7 @@ fn gradients_match_differences_of_the_loss() {
                 };
                 let measured = (loss(1.0) - loss(-1.0)) / (2.0 * step);
                 w[range.clone()].copy_from_slice(&centre);
-                // Rectifiers bend within a step; a wrong kernel is off by far more.
+                // The tolerance allows for ReLU kinks within a step. A wrong kernel is off by far more.
                 let error = (measured - slope).abs() / norm;
                 assert!(error < 0.03, "{name}, {}: measured {measured}, gradient says {slope}", tensor.name);
             }

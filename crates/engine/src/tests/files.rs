@@ -1,4 +1,4 @@
-//! Weights files: round trip, PyTorch's layout, refusals.
+//! Tests weights files: round trips, PyTorch's layout, and the rejection of invalid files.
 
 use super::small;
 use crate::{Model, load_safetensors, save_safetensors};
@@ -53,7 +53,7 @@ fn files_of_other_models_are_refused() {
     assert!(refusal(&model, &file(&linear)).contains("fc1.bias is missing"));
     let deep = Model::new(&ModelSpec::Mlp { hidden: vec![4, 3] }, &super::FEATURES).unwrap();
     assert!(refusal(&deep, &file(&model)).contains("fc3.bias is missing"));
-    assert!(refusal(&model, &file(&deep)).contains("fc3.bias is not one of this model"));
+    assert!(refusal(&model, &file(&deep)).contains("fc3.bias does not belong to this model"));
 
     let mut wide = file(&linear);
     let at = wide.windows(3).position(|w| w == b"F32").expect("the header names its types");

@@ -1,4 +1,4 @@
-//! Whole models: against PyTorch, against differences, against themselves on other thread counts.
+//! Tests whole models against PyTorch, against finite differences, and across thread counts.
 
 mod behaviour;
 mod clipped;
@@ -11,7 +11,7 @@ use super::Model;
 use data::{Batch, DataInfo, Inputs};
 use spec::{ModelSpec, Stem};
 
-/// 32-bit integers of one stream; `record_pytorch.py` has the same function.
+/// Generates pseudo-random 32-bit integers. `record_pytorch.py` has the same function.
 fn mixed(n: usize, stream: u64) -> impl Iterator<Item = u32> {
     (0..n as u64).map(move |k| {
         let x = (k + 1 + stream * 0x9E37_79B9) as u32;
@@ -21,7 +21,7 @@ fn mixed(n: usize, stream: u64) -> impl Iterator<Item = u32> {
     })
 }
 
-/// Numbers in [-1, 1) of one stream.
+/// Generates pseudo-random numbers in [-1, 1).
 fn symmetric(n: usize, stream: u64) -> impl Iterator<Item = f64> {
     mixed(n, stream).map(|x| f64::from(x) / 2f64.powi(31) - 1.0)
 }
@@ -64,7 +64,7 @@ fn images(channels: usize, height: usize, width: usize) -> DataInfo {
 const FEATURES: DataInfo = DataInfo::Features { dimension: 6, classes: 3 };
 const TEXT: DataInfo = DataInfo::Text { vocabulary: 11, sequence: 7 };
 
-/// Every model at a size at which tests are quick.
+/// Returns a small instance of every model, so that tests run quickly.
 fn small() -> Vec<(&'static str, ModelSpec, DataInfo)> {
     vec![
         ("linear", ModelSpec::Linear {}, images(2, 3, 5)),
@@ -79,7 +79,7 @@ fn small() -> Vec<(&'static str, ModelSpec, DataInfo)> {
     ]
 }
 
-/// Gradient and outcome at `w`.
+/// Returns the metrics and gradient at `w`.
 fn gradient(model: &Model, w: &[f32], batch: &Batch) -> (super::Outcome, Vec<f32>) {
     let mut grad = vec![f32::NAN; model.parameters()];
     let outcome = model.gradient(w, batch, &mut grad).unwrap();

@@ -1,4 +1,5 @@
-//! Names, shapes, losses, logits and gradients against what `record_pytorch.py` got from PyTorch.
+//! Compares names, shapes, losses, logits and gradients with those that `record_pytorch.py` recorded from
+//! PyTorch.
 
 use super::{batch, gradient, weights};
 use crate::Model;
@@ -35,7 +36,7 @@ fn norm(values: &[f32]) -> f64 {
     values.iter().map(|&v| f64::from(v).powi(2)).sum::<f64>().sqrt()
 }
 
-/// `count` places spread over `length`, first and last included, as in the script.
+/// Returns `count` evenly spaced indices below `length`, including the first and last, as the script does.
 fn places(length: usize, count: usize) -> impl Iterator<Item = usize> {
     (0..count).map(move |j| j * (length - 1) / (count - 1))
 }

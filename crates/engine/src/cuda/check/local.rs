@@ -1,5 +1,7 @@
-//! Whole local runs by every kind of plan against `LocalSteps` on the CPU, and what must be the same bytes: a run
-//! again, a run without captured graphs, runs side by side.
+//! Compares whole local training runs on the GPU with `LocalSteps` on the CPU, for every kind of plan.
+//!
+//! Also checks that the GPU result is bit-identical when repeated, run without CUDA graphs, or run
+//! concurrently.
 
 use super::super::device::Device;
 use super::super::lanes::{Batches, DeviceJob, DeviceRun};
@@ -14,7 +16,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 const SIZE: StepSize = StepSize { lr: 0.05, weight_decay: 0.01, clip: None, compat: false };
-/// Examples of each batch: the last of an epoch is smaller.
+/// The example indices of each batch. One is smaller, like the last batch of an epoch.
 const BATCHES: [&[usize]; 4] =
     [&[3, 1, 4, 15, 9, 2, 6], &[5, 35, 8, 9, 7, 9, 3], &[2, 3, 8], &[4, 6, 2, 6, 4, 3, 3]];
 
@@ -71,7 +73,8 @@ impl Setting {
         Ok(Self { cpu, gpu, examples, start })
     }
 
-    /// Runs on the CPU: gives the end, the last loss and what is carried.
+    /// Runs the plan on the CPU. Returns the final weights, the last loss and the state carried between
+    /// rounds.
     fn walk(&self, plan: &LocalPlan, size: StepSize) -> Result<(Vec<f32>, f64, Vec<Vector>), EngineError> {
         let mut local_steps = LocalSteps::new(&self.start, plan, size);
         let mut rng = stream("check", &[]);
@@ -96,7 +99,7 @@ impl Setting {
         run.ok_or_else(missing)??.ok_or_else(|| EngineError::Device("cancelled".into()))
     }
 
-    /// The error of the change of the weights, of the last loss and of what is carried.
+    /// Returns the largest relative error of the weight change, the last loss and the carried state.
     fn compare(&self, plan: &LocalPlan, size: StepSize) -> Result<f64, EngineError> {
         let (end, loss, carried) = self.walk(plan, size)?;
         let (run, losses) = self.run(plan, size, false)?;
@@ -108,7 +111,7 @@ impl Setting {
             worst = worst.max(error(got, want));
         }
         if run.carried.len() != carried.len() || run.start_loss.is_some() != plan.start_loss {
-            return Err(EngineError::Device("what is carried differs".into()));
+            return Err(EngineError::Device("the carried state differs".into()));
         }
         if let Some(start_loss) = run.start_loss {
             let all: Vec<usize> = (0..self.examples.len()).collect();
@@ -118,7 +121,8 @@ impl Setting {
         Ok(worst)
     }
 
-    /// 0 if a run, the run again, the run without graphs and three runs side by side are the same bytes.
+    /// Returns 0 if a run is bit-identical to a repeat, to a run without CUDA graphs, and to three concurrent
+    /// runs.
     fn repeat(&self, plan: &LocalPlan, size: StepSize) -> Result<f64, EngineError> {
         let first = self.run(plan, size, false)?;
         let mut same = first == self.run(plan, size, false)? && first == self.run(plan, size, true)?;
@@ -132,7 +136,7 @@ impl Setting {
     }
 }
 
-/// All plans and, with one of them, all kinds of data.
+/// Checks every plan on images, and the first two plans on features and text.
 pub(super) fn check(device: &Arc<Device>, tell: &mut dyn FnMut(Finding)) {
     let colours = DataInfo::Images { channels: 3, height: 9, width: 8, classes: 4 };
     let settings = [

@@ -1,8 +1,9 @@
-//! Does this GPU compute what the CPU does? Asked by the tests and by `starling bench train --check`.
+//! Checks that a GPU computes the same results as the CPU. Used by the tests and by `starling bench train
+//! --check`.
 //!
-//! The CPU's operations are checked against f64 and finite differences; here each device operation is
-//! compared with them over odd shapes, then whole models, whole local runs by every kind of plan, and what
-//! has to be the same bytes.
+//! The CPU operations are themselves tested against f64 and finite differences. This module compares each GPU
+//! operation with them over irregular shapes, then whole models and whole local runs. It also checks that
+//! runs are bit-for-bit reproducible.
 
 mod local;
 mod models;
@@ -14,27 +15,27 @@ use crate::EngineError;
 use algorithms::seed;
 use std::sync::Arc;
 
-/// Finding of one check.
+/// The result of one comparison between GPU and CPU.
 #[derive(Debug, Clone)]
 pub struct Finding {
     /// Name of what was compared.
     pub what: String,
-    /// The largest relative error, ‖difference‖ / ‖CPU's‖.
+    /// The largest relative error, ‖GPU − CPU‖ / ‖CPU‖.
     pub error: f64,
     /// Largest error that passes.
     pub limit: f64,
-    /// Why nothing could be compared.
+    /// The error message, if the comparison could not run.
     pub failure: Option<String>,
 }
 
 impl Finding {
-    /// Whether it passes; what is not a number does not.
+    /// Returns whether the check passed. A NaN error fails.
     pub fn is_good(&self) -> bool {
         self.failure.is_none() && self.error <= self.limit
     }
 }
 
-/// Compares everything on `device`; calls `tell` with each finding as it is made.
+/// Runs all checks on `device`, calling `tell` with each result as it completes.
 pub fn check(device: &Arc<Device>, tell: &mut dyn FnMut(Finding)) {
     for precision in [Precision::F32, Precision::Tf32, Precision::Bf16] {
         ops::check(device, precision, tell);
@@ -59,7 +60,7 @@ fn finding(what: String, limit: f64, error: Result<f64, EngineError>) -> Finding
     }
 }
 
-/// ‖got − want‖ / ‖want‖, infinite where a value is none.
+/// Returns ‖got − want‖ / ‖want‖, or infinity if the lengths differ or a value is not finite.
 fn error(got: &[f32], want: &[f32]) -> f64 {
     if got.len() != want.len() || got.iter().chain(want).any(|v| !v.is_finite()) {
         return f64::INFINITY;
@@ -70,12 +71,12 @@ fn error(got: &[f32], want: &[f32]) -> f64 {
     if size == 0.0 { difference.sqrt() } else { (difference / size).sqrt() }
 }
 
-/// `n` numbers in [-1, 1) that look random.
+/// Returns `n` pseudo-random numbers in [-1, 1).
 fn numbers(n: usize, stream: u64) -> Vec<f32> {
     (0..n as u64).map(|i| (2.0 * seed::unit(seed::mix(i ^ (stream << 40))) - 1.0) as f32).collect()
 }
 
-/// `n` indices below `limit`.
+/// Returns `n` pseudo-random indices below `limit`.
 fn indices(n: usize, limit: usize, stream: u64) -> Vec<u32> {
     let unit = |i: u64| seed::unit(seed::mix(i ^ (stream << 40)));
     (0..n as u64).map(|i| (unit(i) * limit as f64) as u32).collect()

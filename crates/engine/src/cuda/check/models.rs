@@ -1,4 +1,4 @@
-//! Whole models: loss and gradient of one batch, and the logits.
+//! Compares whole models on GPU and CPU: the loss, gradient and logits of one batch.
 
 use super::super::device::Device;
 use super::super::placement::{Placement, Precision};
@@ -36,7 +36,7 @@ fn batch(info: &DataInfo, size: usize) -> Batch {
             (dense(channels * height * width), classes, 1)
         }
         DataInfo::Features { dimension, classes } => (dense(dimension), classes, 1),
-        // Models of numbers stay on the CPU.
+        // Regression models run only on the CPU.
         DataInfo::Quantity { dimension } => (dense(dimension), 1, 1),
         DataInfo::Text { vocabulary, sequence } => {
             (Inputs::Tokens(indices(size * sequence, vocabulary, 22)), vocabulary, sequence)
@@ -45,7 +45,8 @@ fn batch(info: &DataInfo, size: usize) -> Batch {
     Batch { size, inputs, labels: indices(size * positions, classes, 23) }
 }
 
-/// Errors of loss (and hits), gradient and logits; the largest.
+/// Returns the largest relative error of the loss, gradient and logits. Fails if the prediction counts
+/// differ.
 fn worst(cpu: &Model, gpu: &Model, batch: &Batch) -> Result<f64, EngineError> {
     let w = cpu.initial(9);
     let mut want = vec![0.0; w.len()];
@@ -53,7 +54,7 @@ fn worst(cpu: &Model, gpu: &Model, batch: &Batch) -> Result<f64, EngineError> {
     let outcome = cpu.gradient(&w, batch, &mut want)?;
     let theirs = gpu.gradient(&w, batch, &mut got)?;
     if outcome.predictions != theirs.predictions {
-        return Err(EngineError::Device("other predictions".into()));
+        return Err(EngineError::Device("the number of predictions differs".into()));
     }
     let loss = (outcome.loss - theirs.loss).abs() / outcome.loss;
     let same = gpu.evaluate(&w, batch)?;
@@ -75,7 +76,7 @@ pub(super) fn check(device: &Arc<Device>, precision: Precision, tell: &mut dyn F
                 let gpu = Model::new(&spec, &info)?.placed(&placement);
                 worst(&cpu, &gpu, &batch(&info, size))
             });
-            // Rounding of factors grows through the layers of a network.
+            // Rounding errors from reduced precision accumulate through the layers.
             let limit = limit(precision, 2e-5) * if precision == Precision::F32 { 1.0 } else { 3.0 };
             tell(finding(format!("{name}, batch {size}, {precision}"), limit, compared));
         }

@@ -1,4 +1,5 @@
-//! Each operation by itself, forward and backward, over shapes that fit nothing.
+//! Compares each operation on GPU and CPU, forward and backward, with shapes that are not multiples of any
+//! tile size.
 
 use super::super::array::Array;
 use super::super::device::Device;
@@ -13,10 +14,10 @@ use crate::tape::Tape;
 use crate::tensor::{Result, Tensor};
 use std::sync::Arc;
 
-/// How a tensor's values lie on the device.
+/// The layout of a tensor in GPU memory.
 #[derive(Clone, Copy, PartialEq)]
 enum Lay {
-    /// Order as in memory.
+    /// Row-major, as on the CPU.
     Rows,
     /// `[b, h, w, c]` as `[c, b, h, w]`.
     Images,
@@ -25,7 +26,7 @@ enum Lay {
 }
 
 impl Lay {
-    /// Place in memory for each place on the device.
+    /// Returns the CPU index of each element, in GPU order.
     fn places(self, shape: &[usize]) -> Vec<usize> {
         let n = shape.iter().product();
         let [a, b, c, d] = match (self, shape) {
@@ -68,16 +69,16 @@ type Apply<'a> = Box<dyn Fn(&[Tensor]) -> Result<Tensor> + 'a>;
 /// One operation at one shape.
 struct Case<'a> {
     what: String,
-    /// Shapes and places of the operands, and of the result.
+    /// The shape and GPU layout of each operand.
     operands: Vec<(Vec<usize>, Lay)>,
     result: Lay,
-    /// Whether rounding may turn a choice, and with it a whole gradient.
+    /// Whether rounding can change which element is the maximum, and so redirect its gradient.
     turns: bool,
     apply: Apply<'a>,
 }
 
 impl Case<'_> {
-    /// The largest error of result and gradients.
+    /// Returns the largest relative error of the result and the gradients.
     fn error(&self, lane: &Arc<Lane>) -> Result<f64> {
         let length = |shape: &[usize]| shape.iter().product();
         let host: Vec<Tensor> = (self.operands.iter().enumerate())

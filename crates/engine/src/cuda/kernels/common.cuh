@@ -1,17 +1,17 @@
-// What the training kernels share: loops, sums in a fixed order, and bfloat16 by its bits, so that NVRTC
-// needs no header.
+// Helpers shared by the training kernels: grid-stride loops, deterministic reductions, and a bit-level
+// bfloat16 conversion that needs no NVRTC header.
 //
-// Arrays on a device have their own layout: images lie as [channels, batch, height, width], so that a
-// convolution of a whole batch is one matrix product whose filters and their gradient lie as in the flat
-// vector; everything else is row-major as on the CPU. No kernel adds with atomics.
+// On the GPU, images are stored as [channels, batch, height, width]. A convolution of a whole batch is then
+// one matrix product, with the filters and their gradient in the same layout as in the flat parameter vector.
+// Everything else is row-major, as on the CPU. No kernel uses atomic additions.
 
 typedef unsigned short narrow_t;
 
 #define EACH(i, n) for (unsigned i = blockIdx.x * blockDim.x + threadIdx.x; i < (n); i += gridDim.x * blockDim.x)
-/// Threads of a block that reduces.
+/// Number of threads per block in reduction kernels.
 #define THREADS 256
 
-/// bfloat16, rounded to nearest even.
+/// Converts to bfloat16, rounding to nearest even.
 static __device__ __forceinline__ narrow_t narrow(float x) {
     unsigned bits = __float_as_uint(x);
     if ((bits & 0x7fffffffu) > 0x7f800000u) return (narrow_t)0x7fc0;
@@ -25,7 +25,8 @@ static __device__ __forceinline__ float get(const narrow_t *from) {
     return __uint_as_float((unsigned)*from << 16);
 }
 
-/// Sum over each run of `lanes` (a power of two) neighbouring threads, known to all of them.
+/// Sums `value` over each group of `lanes` (a power of two) adjacent threads. Every thread gets its group's
+/// sum.
 template <class T> static __device__ __forceinline__ T lanes_sum(T value, unsigned lanes) {
     __shared__ T parts[THREADS];
     unsigned lane = threadIdx.x % lanes;
@@ -39,7 +40,8 @@ template <class T> static __device__ __forceinline__ T lanes_sum(T value, unsign
     return parts[threadIdx.x - lane];
 }
 
-/// Neighbours that are read and written at once, from an address that they divide.
+/// N adjacent values that are loaded or stored as one vector. The address must be aligned to their total
+/// size.
 template <class T, int N> struct alignas(N * sizeof(T)) Several { T v[N]; };
 
 template <int N, class T> static __device__ __forceinline__ Several<T, N> several(const T *from) {

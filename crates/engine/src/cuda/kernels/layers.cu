@@ -1,11 +1,11 @@
-// Layers of images and rows: bias and rectifier, sums, convolution's patches, pooling, normalisation.
+// Kernels for dense and convolutional layers: bias, ReLU, sums, im2col, pooling and visual prompts.
 
 extern "C" __global__ void narrow_all(const float *x, narrow_t *y, unsigned n) {
     EACH(i, n) y[i] = narrow(x[i]);
 }
 
-/// y = x + bias (none: 0), rectified if asked for, in bfloat16 as well (may be absent); element i has bias
-/// (i / inner) % width.
+/// Computes y = x + bias with an optional ReLU, and also writes it as bfloat16 to `small`. `bias` and `small`
+/// may be null. Element i uses bias (i / inner) % width.
 extern "C" __global__ void bias_act(const float *x, float *y, narrow_t *small, const float *bias, unsigned n,
                                     unsigned inner, unsigned width, unsigned relu) {
     EACH(i, n) {
@@ -17,8 +17,8 @@ extern "C" __global__ void bias_act(const float *x, float *y, narrow_t *small, c
     }
 }
 
-/// The gradient before the rectifier whose result was y (none: there was none), as f32 and as bfloat16
-/// (either may be absent).
+/// Backward pass of a ReLU whose output was y, or a plain copy if y is null. Writes f32 to `wide` and
+/// bfloat16 to `small`. Either may be null.
 extern "C" __global__ void relu_back(const float *dy, const float *y, float *wide, narrow_t *small, unsigned n) {
     EACH(i, n) {
         float v = y && !(y[i] > 0.0f) ? 0.0f : dy[i];
@@ -31,7 +31,7 @@ extern "C" __global__ void add_to(float *sum, const float *x, unsigned n) {
     EACH(i, n) sum[i] += x[i];
 }
 
-/// y = a + b, b repeated, rectified if asked for.
+/// Computes y = a + b with an optional ReLU. b is broadcast with period `repeat`.
 extern "C" __global__ void sum_act(const float *a, const float *b, float *y, unsigned n, unsigned repeat,
                                    unsigned relu) {
     EACH(i, n) {
@@ -40,8 +40,8 @@ extern "C" __global__ void sum_act(const float *a, const float *b, float *y, uns
     }
 }
 
-/// Sums of `segments` neighbouring runs of `length`, each by `lanes` threads. A second dimension of the
-/// grid cuts each run into parts: out[segment * parts + part].
+/// Sums each of `segments` consecutive runs of `length` values, using `lanes` threads per run. The grid's y
+/// dimension splits each run into parts, written to out[segment * parts + part].
 extern "C" __global__ void sum_segments(const float *x, float *out, unsigned segments, unsigned length,
                                         unsigned lanes) {
     unsigned segment = blockIdx.x * (THREADS / lanes) + threadIdx.x / lanes;
@@ -54,8 +54,8 @@ extern "C" __global__ void sum_segments(const float *x, float *out, unsigned seg
     if (segment < segments && threadIdx.x % lanes == 0) out[segment * gridDim.y + blockIdx.y] = sum;
 }
 
-/// Sum of `parts` matrices, `size` scalars from one to the next, with rows of `width` scalars `stride` apart: n
-/// scalars, 32 a block by 8 threads each.
+/// Sums `parts` matrices that are `size` elements apart into n outputs. Their rows have `width` elements and
+/// are `stride` apart. Each block computes 32 outputs with 8 threads each.
 extern "C" __global__ void sum_parts(const float *x, float *out, unsigned n, unsigned parts, unsigned width,
                                      unsigned stride, unsigned size) {
     __shared__ float sums[8][33];
@@ -74,7 +74,7 @@ extern "C" __global__ void sum_parts(const float *x, float *out, unsigned n, uns
     }
 }
 
-/// Sums over rows of 32 columns a block, by 8 threads each: out[part * width + column].
+/// Sums over rows into out[part * width + column]. Each block handles 32 columns with 8 threads each.
 extern "C" __global__ void sum_columns(const float *x, float *out, unsigned rows, unsigned width) {
     __shared__ float parts[8][33];
     unsigned lane = threadIdx.x % 32, line = threadIdx.x / 32, column = blockIdx.x * 32 + lane;
@@ -91,10 +91,11 @@ extern "C" __global__ void sum_columns(const float *x, float *out, unsigned rows
     }
 }
 
-/// Windows of x [channels, batch, height, width] as [channels · side², batch · rows · columns]. A row of the
-/// grid is `side` rows of the result, from one line of each window; a thread does N neighbours, which divide a
-/// line, and where the side is known (SIDE; the stride is then 1) reads what their windows share once. Rows of
-/// the grid beyond the windows' are one row of zeros each.
+/// im2col: unfolds x [channels, batch, height, width] into [channels · side², batch · rows · columns].
+///
+/// Each grid row writes `side` output rows, taken from one line of every window. Each thread handles N
+/// adjacent windows, and N must divide `columns`. If SIDE is non-zero, the stride is 1 and the thread loads
+/// overlapping pixels only once. Each extra grid row writes one row of zero padding.
 template <int N, int SIDE, class T>
 static __device__ __forceinline__ void lines_of(const float *x, T *out, unsigned channels, unsigned batch,
                                                 unsigned height, unsigned width, unsigned rows, unsigned columns,
@@ -161,7 +162,7 @@ extern "C" __global__ void im2col_narrow(const float *x, narrow_t *out, unsigned
     im2col(x, out, channels, batch, height, width, rows, columns, side, stride, padding);
 }
 
-/// Rows of `width` with zeros up to `stride`, n scalars in all.
+/// Pads rows of `width` elements with zeros to `stride` elements. n is the total output size.
 template <class T>
 static __device__ __forceinline__ void widen(const T *x, T *out, unsigned n, unsigned width, unsigned stride) {
     EACH(i, n) out[i] = i % stride < width ? x[i / stride * width + i % stride] : (T)0;
@@ -176,9 +177,11 @@ extern "C" __global__ void pad_narrow(const narrow_t *x, narrow_t *out, unsigned
     widen(x, out, n, width, stride);
 }
 
-/// The transpose of `im2col` with a stride of 1 and lines of windows that divide by four: a block collects
-/// `own` planes (channels · batch of them) in its memory, a thread for four neighbours of a line. Each pixel adds
-/// by columns of its windows, then by their lines.
+/// col2im, the transpose of `im2col`, for stride 1 and `columns` divisible by four.
+///
+/// Each block accumulates `own` of the channels · batch planes in shared memory, and each thread handles four
+/// adjacent windows. The summation order is fixed: over the window's lines within each window column, then
+/// over the columns.
 template <int SIDE, class T>
 static __device__ __forceinline__ void collect(const T *from, float *x, unsigned planes, unsigned own,
                                                unsigned batch, unsigned height, unsigned width, unsigned rows,
@@ -243,7 +246,8 @@ extern "C" __global__ void col2im_5_narrow(const narrow_t *from, float *x, unsig
     collect<5>(from, x, planes, own, batch, height, width, rows, columns, padding);
 }
 
-/// The transpose of `im2col` for any stride: each pixel collects what its windows have for it.
+/// col2im, the transpose of `im2col`, for any stride. Each pixel sums the contributions of the windows that
+/// cover it.
 template <class T>
 static __device__ __forceinline__ void col2im(const T *from, float *x, unsigned n, unsigned batch,
                                               unsigned height, unsigned width, unsigned rows, unsigned columns,
@@ -286,8 +290,9 @@ static __device__ __forceinline__ void better(float v, unsigned place, float *be
     }
 }
 
-/// Maximum of each window (side × side, side by side) of x + bias, rectified, and its place (255: nothing is
-/// above zero); n results, planes [filters, batch] of height × width.
+/// Fused bias, ReLU and max pooling over non-overlapping side × side windows. `chosen` receives the position
+/// of each maximum, or 255 if no value is positive. There are n outputs, and x has [filters, batch] planes of
+/// height × width.
 extern "C" __global__ void relu_pool(const float *x, const float *bias, float *y, unsigned char *chosen,
                                      unsigned n, unsigned batch, unsigned height, unsigned width, unsigned rows,
                                      unsigned columns, unsigned side) {
@@ -309,8 +314,8 @@ extern "C" __global__ void relu_pool(const float *x, const float *bias, float *y
     }
 }
 
-/// The gradient of x from that of `relu_pool`'s result. A row of the grid is a filter; each block of it does a
-/// part and sums it: partial [filters, blocks].
+/// Backward pass of `relu_pool`. Each grid row handles one filter. Each block also writes the sum of its part
+/// to partial [filters, blocks], for the bias gradient.
 template <class T>
 static __device__ __forceinline__ void unpool(const float *dy, const unsigned char *chosen, T *dx, float *partial,
                                               unsigned batch, unsigned height, unsigned width, unsigned rows,
@@ -359,7 +364,7 @@ extern "C" __global__ void relu_pool_back_narrow(const float *dy, const unsigned
     unpool(dy, chosen, dx, partial, batch, height, width, rows, columns, side);
 }
 
-/// Maximum of each window and its place; n results, planes of height × width.
+/// Max pooling over planes of height × width. Writes n maxima, and their positions to `chosen`.
 extern "C" __global__ void max_pool(const float *x, float *y, unsigned char *chosen, unsigned n, unsigned height,
                                     unsigned width, unsigned rows, unsigned columns, unsigned side,
                                     unsigned stride, unsigned padding) {
@@ -382,7 +387,8 @@ extern "C" __global__ void max_pool(const float *x, float *y, unsigned char *cho
     }
 }
 
-/// Each of n pixels collects the gradient of the windows that chose it.
+/// Backward pass of `max_pool`. Each of the n pixels sums the gradients of the windows in which it was the
+/// maximum.
 extern "C" __global__ void max_pool_back(const float *dy, const unsigned char *chosen, float *dx, unsigned n,
                                          unsigned height, unsigned width, unsigned rows, unsigned columns,
                                          unsigned side, unsigned stride, unsigned padding) {
@@ -390,7 +396,7 @@ extern "C" __global__ void max_pool_back(const float *dy, const unsigned char *c
         unsigned left = i % width, top = i / width % height, plane = i / (width * height);
         float sum = 0.0f;
         if (side == stride) {
-            // One window at most.
+            // The windows do not overlap, so at most one covers this pixel.
             unsigned row = (top + padding) / stride, column = (left + padding) / stride;
             unsigned place = (top + padding - row * stride) * side + left + padding - column * stride;
             unsigned from = (plane * rows + row) * columns + column;
@@ -409,7 +415,8 @@ extern "C" __global__ void max_pool_back(const float *dy, const unsigned char *c
     }
 }
 
-/// y [b, a, inner] from x [a, b, inner], in bfloat16 as well (may be absent).
+/// Transposes x [a, b, inner] to y [b, a, inner], and also writes it as bfloat16 to `small` unless that is
+/// null.
 extern "C" __global__ void swap_outer(const float *x, float *y, narrow_t *small, unsigned n, unsigned a,
                                       unsigned b, unsigned inner) {
     EACH(i, n) {
@@ -439,8 +446,8 @@ extern "C" __global__ void global_mean_back(const float *dy, float *dx, unsigned
     }
 }
 
-/// Images with the frame of a visual prompt: up, down [channels, padding, width], left, right [channels,
-/// height − 2 padding, padding].
+/// Adds a visual prompt to the border of each image. `up` and `down` are [channels, padding, width]. `left`
+/// and `right` are [channels, height − 2 padding, padding].
 extern "C" __global__ void frame(const float *x, const float *up, const float *down, const float *left,
                                  const float *right, float *out, unsigned n, unsigned batch, unsigned height,
                                  unsigned width, unsigned padding) {
@@ -456,7 +463,7 @@ extern "C" __global__ void frame(const float *x, const float *up, const float *d
     }
 }
 
-/// The gradient of one part of a frame: n scalars [channels, rows, columns] at (top, left).
+/// Computes the gradient of one side of the prompt: n values [channels, rows, columns] at offset (top, left).
 extern "C" __global__ void frame_back(const float *dy, float *out, unsigned n, unsigned batch, unsigned height,
                                       unsigned width, unsigned top, unsigned left, unsigned rows,
                                       unsigned columns) {

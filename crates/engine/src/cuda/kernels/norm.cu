@@ -1,9 +1,10 @@
 // Group normalisation of images [channels, batch, inner] and layer normalisation of rows. The mean is
-// subtracted before squaring: a one-pass variance cancels when the mean is large.
+// subtracted before squaring, because a one-pass variance loses precision when the mean is large.
 
 #define EPSILON 1e-5f
 
-/// Mean and sum of squared differences of each of `planes` runs of `inner`, by `lanes` threads.
+/// Computes the mean and the sum of squared deviations of each plane of `inner` values, with `lanes` threads
+/// per plane.
 extern "C" __global__ void plane_moments(const float *x, float *mean, float *square, unsigned planes,
                                          unsigned inner, unsigned lanes) {
     unsigned at = blockIdx.x * (THREADS / lanes) + threadIdx.x / lanes, lane = threadIdx.x % lanes;
@@ -21,8 +22,8 @@ extern "C" __global__ void plane_moments(const float *x, float *mean, float *squ
     }
 }
 
-/// A block for each (group, example): statistics [batch, groups] from those of its planes [channels, batch]
-/// (Chan et al. 1983).
+/// Combines the plane statistics [channels, batch] into group statistics [batch, groups] (Chan et al. 1983).
+/// Uses one block per (group, example).
 extern "C" __global__ void group_moments(const float *means, const float *m2s, float *mean, float *inverse,
                                          unsigned channels, unsigned batch, unsigned inner) {
     unsigned own = channels / gridDim.x, b = blockIdx.y, first = blockIdx.x * own;
@@ -50,8 +51,9 @@ extern "C" __global__ void group_norm(const float *x, float *y, const float *mea
     }
 }
 
-/// Sums of the gradient and of its product with the normalised input for each (channel, example), by `lanes`
-/// threads: plain, scaled [channels, batch]. y: the rectified result, if there was a rectifier.
+/// For each (channel, example), sums the gradient into `plain` and its product with the normalised input into
+/// `scaled`, using `lanes` threads. Both outputs are [channels, batch]. y is the output of the fused ReLU, or
+/// null.
 extern "C" __global__ void group_sums(const float *x, const float *dy, const float *y, const float *mean,
                                       const float *inverse, float *plain, float *scaled, unsigned channels,
                                       unsigned batch, unsigned inner, unsigned groups, unsigned lanes) {
@@ -77,7 +79,7 @@ extern "C" __global__ void group_sums(const float *x, const float *dy, const flo
     }
 }
 
-/// A block for each (group, example): means over the group of weight · plain and weight · scaled.
+/// Computes each group's means of weight · plain and weight · scaled. Uses one block per (group, example).
 extern "C" __global__ void group_totals(const float *plain, const float *scaled, const float *weight,
                                         float *first, float *second, unsigned channels, unsigned batch,
                                         unsigned inner) {
@@ -108,7 +110,7 @@ extern "C" __global__ void group_norm_back(const float *x, const float *dy, cons
     }
 }
 
-/// Rows by `lanes` threads each.
+/// Normalises each row, with `lanes` threads per row.
 extern "C" __global__ void layer_norm(const float *x, float *y, float *mean, float *inverse,
                                       const float *weight, const float *bias, unsigned rows, unsigned width,
                                       unsigned lanes) {
@@ -153,7 +155,8 @@ extern "C" __global__ void layer_norm_back(const float *x, const float *dy, floa
         dx[at + k] = inv * (dy[at + k] * weight[k] - p - (x[at + k] - m) * inv * s);
 }
 
-/// Sums of columns as in `sum_columns`, of dy (bias) and of dy times the normalised rows (weight).
+/// Computes column sums like `sum_columns`: of dy for the bias gradient, and of dy times the normalised rows
+/// for the weight gradient.
 extern "C" __global__ void layer_norm_columns(const float *x, const float *dy, const float *mean,
                                               const float *inverse, float *weight, float *bias, unsigned rows,
                                               unsigned width) {

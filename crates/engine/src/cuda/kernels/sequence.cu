@@ -1,12 +1,12 @@
-// Text: embedding, attention, the recurrence of an LSTM, GELU; and the loss.
+// Kernels for text models (embedding, attention, LSTM and GELU) and for the cross-entropy loss.
 
 extern "C" __global__ void embedding(const float *table, const unsigned *rows, float *y, unsigned n,
                                      unsigned width) {
     EACH(i, n) y[i] = table[(size_t)rows[i / width] * width + i % width];
 }
 
-/// The gradient of one row of the table a column of the grid, of one part of the sequence a row of it:
-/// partial [parts, table rows, width].
+/// Backward pass of `embedding`. The grid's x dimension selects a table row and its y dimension a part of the
+/// tokens. Writes partial sums as [parts, table rows, width].
 extern "C" __global__ void embedding_back(const float *dy, const unsigned *rows, float *partial, unsigned count,
                                           unsigned width) {
     unsigned part = (count + gridDim.y - 1) / gridDim.y;
@@ -31,13 +31,13 @@ extern "C" __global__ void gelu_back(const float *x, const float *dy, float *dx,
     }
 }
 
-// Attention: a row of the grid is one head of one sequence. `a` and `b` are matrices whose rows are
-// `stride` apart and begin at (sequence · length · stride + head · size).
+// In the attention kernels, each grid row handles one head of one sequence. The rows of the matrices `a` and
+// `b` are `stride` apart and start at (sequence · length · stride + head · size).
 
 #define TILE 16
 #define DEPTH 32
 
-/// out [i, j] = factor · a_i · b_j for j ≤ i, 0 for others; a block does 16 × 16 of them.
+/// Computes out [i, j] = factor · a_i · b_j for j ≤ i, and 0 elsewhere. Each block handles a 16 × 16 tile.
 extern "C" __global__ void attention_products(const float *a, const float *b, float *out, unsigned heads,
                                               unsigned length, unsigned size, unsigned a_stride,
                                               unsigned b_stride, float factor, unsigned tiles) {
@@ -94,7 +94,7 @@ extern "C" __global__ void attention_columns(const float *m, const float *a, flo
     }
 }
 
-/// Scores become weights that sum to 1, in place, 32 threads a row.
+/// Applies a causal softmax to the scores in place, with 32 threads per row.
 extern "C" __global__ void attention_softmax(float *scores, unsigned rows, unsigned length) {
     __shared__ float largest[THREADS];
     unsigned row = blockIdx.x * (THREADS / 32) + threadIdx.x / 32, lane = threadIdx.x % 32;
@@ -117,7 +117,7 @@ extern "C" __global__ void attention_softmax(float *scores, unsigned rows, unsig
     for (unsigned j = lane; j < seen; j += 32) own[j] *= inverse;
 }
 
-/// Gradients of weights become gradients of scores, in place.
+/// Converts gradients of the attention weights to gradients of the scores, in place.
 extern "C" __global__ void attention_softmax_back(float *gradient, const float *weights, unsigned rows,
                                                   unsigned length, float scale) {
     unsigned row = blockIdx.x * (THREADS / 32) + threadIdx.x / 32, lane = threadIdx.x % 32;
@@ -132,8 +132,8 @@ extern "C" __global__ void attention_softmax_back(float *gradient, const float *
 
 static __device__ __forceinline__ float sigmoid(float x) { return 1.0f / (1.0f + expf(-x)); }
 
-/// One step of an LSTM: gates [batch, length, 4 · size] are activated in place, cells and hidden
-/// [batch, length, size] written.
+/// Runs one LSTM time step. Applies the activations to `gates` [batch, length, 4 · size] in place, and writes
+/// `cells` and `hidden` [batch, length, size].
 extern "C" __global__ void lstm_step(float *gates, float *cells, float *hidden, unsigned batch, unsigned length,
                                      unsigned size, unsigned step) {
     EACH(at, batch * size) {
@@ -151,9 +151,9 @@ extern "C" __global__ void lstm_step(float *gates, float *cells, float *hidden, 
     }
 }
 
-/// Backward pass of one step of an LSTM: above [batch, length, size] is the gradient of the hidden states,
-/// next [batch, size] what the following step adds, carried [batch, size] the cells' gradient; writes that of
-/// the gates.
+/// Backward pass of one LSTM time step, which writes the gradient of the gates. `above` [batch, length, size]
+/// is the gradient of the hidden states from the next layer. `next` [batch, size] is the contribution of the
+/// following time step. `carried` [batch, size] holds the gradient of the cell state.
 extern "C" __global__ void lstm_step_back(const float *gates, const float *cells, const float *above,
                                           const float *next, float *carried, float *gradient, unsigned batch,
                                           unsigned length, unsigned size, unsigned step) {
@@ -175,13 +175,13 @@ extern "C" __global__ void lstm_step_back(const float *gates, const float *cells
     }
 }
 
-/// Hidden states one step late, zero at first.
+/// Shifts the hidden states by one time step, with zeros at the first step.
 extern "C" __global__ void lstm_late(const float *hidden, float *late, unsigned n, unsigned length, unsigned size) {
     EACH(i, n) late[i] = i / size % length ? hidden[i - size] : 0.0f;
 }
 
-/// Rows of logits by 32 threads each: loss and hit of each row, and `scale` times the gradient (may be
-/// absent). The first of equal logits is the prediction.
+/// Computes each row's cross-entropy loss and whether its prediction is correct, with 32 threads per row.
+/// Also writes `scale` times the gradient, unless `gradient` is null. Ties go to the first logit.
 extern "C" __global__ void cross_entropy(const float *logits, const unsigned *labels, float *gradient,
                                          double *losses, unsigned *hits, unsigned rows, unsigned classes,
                                          float scale) {
@@ -227,7 +227,7 @@ extern "C" __global__ void cross_entropy(const float *logits, const unsigned *la
             gradient[(size_t)row * classes + j] = expf(from[j] - best) * (scale / sum) - (j == label ? scale : 0.0f);
 }
 
-/// Sums of the rows' losses and hits, to the present step's place; one block.
+/// Sums the rows' losses and correct predictions into the current step's slot. Runs as one block.
 extern "C" __global__ void tally(const double *losses, const unsigned *hits, double *loss, unsigned *correct,
                                  const unsigned *state, unsigned rows) {
     double sum = 0.0;

@@ -1,13 +1,13 @@
-// Around the network: a batch from resident data, and the local step of every plan
-// (`algorithms::local`), so that a whole local run needs the host for nothing but launches.
+// Kernels that gather batches from data in GPU memory and apply the weight update of every plan
+// (`algorithms::local`). During a local run, the host then only launches kernels.
 //
-// state [2]: steps done, examples taken. A record of an example is five integers: row, label, mirrored,
-// shift of rows, shift of columns.
+// `state` holds two counters: steps completed and examples consumed. Each example's record is five integers:
+// row, label, flip, vertical shift and horizontal shift.
 
 #define RECORD 5
 
-/// Images [channels, batch, height, width] from bytes, by the table [channels, 256] of normalised values;
-/// what the pose moves in from outside is zero.
+/// Gathers images [channels, batch, height, width] from bytes, normalising them with the lookup table
+/// [channels, 256]. Pixels shifted in from outside the image are zero.
 extern "C" __global__ void gather_pixels(const unsigned char *pixels, const int *records, const float *tables,
                                          float *out, unsigned *labels, const unsigned *state, unsigned n,
                                          unsigned channels, unsigned batch, unsigned height, unsigned width) {
@@ -28,8 +28,8 @@ extern "C" __global__ void gather_pixels(const unsigned char *pixels, const int 
     }
 }
 
-/// [channels, batch, inner] from numbers [rows, channels, inner], shifted and scaled by columns if there
-/// is a mean.
+/// Gathers [channels, batch, inner] from `values` [rows, channels, inner]. Standardises each column unless
+/// `mean` is null.
 extern "C" __global__ void gather_numbers(const float *values, const int *records, const float *mean,
                                           const float *deviation, float *out, unsigned *labels,
                                           const unsigned *state, unsigned n, unsigned channels, unsigned batch,
@@ -44,7 +44,7 @@ extern "C" __global__ void gather_numbers(const float *values, const int *record
     }
 }
 
-/// Characters and what follows them, n of each, in runs of `length`.
+/// Gathers n tokens and their targets, in sequences of `length`.
 extern "C" __global__ void gather_text(const unsigned *characters, const unsigned *following,
                                        const unsigned *starts, const int *records, unsigned *out,
                                        unsigned *labels, const unsigned *state, unsigned n, unsigned length) {
@@ -62,7 +62,7 @@ extern "C" __global__ void advance(unsigned *state, unsigned batch) {
     state[1] += batch;
 }
 
-// Numbers of a round, in this order.
+// Indices into `numbers` of the hyperparameters, which are set once per round.
 #define LR 0
 #define DECAY 1
 #define CLIP 2
@@ -77,13 +77,13 @@ extern "C" __global__ void advance(unsigned *state, unsigned batch) {
 #define ONE 11
 #define THRESHOLD 12
 #define EPSILON 13
-// Found in a step.
+// Indices into `numbers` of the values computed during each step.
 #define REACH 14
 #define FACTOR 15
 #define ADAM_REACH 16
 #define ADAM_ROOT 17
 
-/// Squares by blocks of the grid, in f64; x begins where four neighbours may be read at once.
+/// Computes each block's partial sum of squares in f64. x must be aligned for 4-element vector loads.
 extern "C" __global__ void squares(const float *x, double *partial, unsigned n) {
     double sum = 0.0;
     EACH(i, n / 4) {
@@ -98,7 +98,8 @@ extern "C" __global__ void squares(const float *x, double *partial, unsigned n) 
     if (threadIdx.x == 0) partial[blockIdx.x] = sum;
 }
 
-/// Turns partial squares into `ρ / (‖x‖ + 1e-7)` (clip = 0) or `min(1, C / (‖x‖ + 1e-6))`; one block.
+/// Reduces the partial squares to `ρ / (‖x‖ + 1e-7)` if clip = 0, or else to `min(1, C / (‖x‖ + 1e-6))`. Runs
+/// as one block.
 extern "C" __global__ void factor(const double *partial, float *numbers, unsigned count, unsigned clip) {
     double sum = 0.0;
     for (unsigned i = threadIdx.x; i < count; i += THREADS) sum += partial[i];
@@ -112,7 +113,7 @@ extern "C" __global__ void factor(const double *partial, float *numbers, unsigne
     }
 }
 
-/// to = w + numbers[which] · e, in bfloat16 as well (may be absent).
+/// Computes to = w + numbers[which] · e, and also writes it as bfloat16 to `small` unless that is null.
 extern "C" __global__ void place(float *to, narrow_t *small, const float *w, const float *e, const float *numbers,
                                  unsigned which, unsigned n) {
     float a = numbers[which];
@@ -141,7 +142,7 @@ extern "C" __global__ void merge(float *grad, const float *kept, const float *nu
     EACH(i, n) grad[i] = a * grad[i] + (1.0f - a) * kept[i];
 }
 
-/// g ← s g, and for `compat` + v − λ w₀, before the clip.
+/// Scales the gradient before clipping: g ← s g. In `compat` mode, also adds v − λ w₀.
 extern "C" __global__ void correct(float *grad, const float *shift, const float *start, const float *numbers,
                                    unsigned compat, unsigned n) {
     float scale = numbers[SCALE], prox = numbers[PROX];
@@ -155,7 +156,7 @@ extern "C" __global__ void correct(float *grad, const float *shift, const float 
     }
 }
 
-/// Where a step goes, and what it depends on.
+/// The coefficients and mode of one SGD update.
 struct Descent {
     float lr, prox, decay, factor, momentum;
     bool compat, ahead;
@@ -167,7 +168,7 @@ static __device__ __forceinline__ float descended(Descent d, float old, float gr
     return old - d.lr * (g + shift + d.prox * (old - start) + d.decay * old);
 }
 
-/// N neighbours of a step: nothing is read that does not count.
+/// Updates N adjacent weights, loading only the vectors that the update uses.
 template <int N>
 static __device__ __forceinline__ void descend_some(float *w, narrow_t *small, const float *grad,
                                                     const float *start, const float *shift, float *velocity,
@@ -191,8 +192,9 @@ static __device__ __forceinline__ void descend_some(float *w, narrow_t *small, c
     if (small) *(Several<narrow_t, N> *)small = rounded;
 }
 
-/// The step after `correct`: clean or compat; with a velocity (may be absent), heavy ball, or Nesterov's momentum if
-/// `ahead`; the weights in bfloat16 as well (may be absent). Vectors begin where four neighbours may be read at once.
+/// Applies the SGD update after `correct`, in standard or `compat` mode. With a `velocity`, uses heavy-ball
+/// momentum, or Nesterov momentum if `ahead` is set. Also writes the weights as bfloat16 to `small` unless
+/// that is null. All vectors must be aligned for 4-element loads.
 extern "C" __global__ void descend(float *w, narrow_t *small, const float *grad, const float *start,
                                    const float *shift, float *velocity, const float *numbers, unsigned clipped,
                                    unsigned compat, unsigned ahead, unsigned n) {
@@ -209,7 +211,7 @@ extern "C" __global__ void descend(float *w, narrow_t *small, const float *grad,
     }
 }
 
-/// FedLADA's step after `correct` (never compat).
+/// Applies FedLADA's update after `correct`. Never used in `compat` mode.
 extern "C" __global__ void amsgrad(float *w, const float *grad, const float *start, const float *shift,
                                    float *first, float *second, float *largest, const float *global,
                                    const float *numbers, unsigned clipped, unsigned n) {
@@ -229,7 +231,7 @@ extern "C" __global__ void amsgrad(float *w, const float *grad, const float *sta
     }
 }
 
-/// Corrections of Adam's moments, which begin at 0, after `state[0]` steps and this one; one thread.
+/// Computes Adam's bias corrections for step `state[0]` + 1. Runs as one thread.
 extern "C" __global__ void adam_start(float *numbers, const unsigned *state) {
     if (threadIdx.x) return;
     double steps = (double)state[0] + 1.0;
@@ -237,7 +239,8 @@ extern "C" __global__ void adam_start(float *numbers, const unsigned *state) {
     numbers[ADAM_ROOT] = (float)sqrt(1.0 - pow((double)numbers[BETA2], steps));
 }
 
-/// Adam's step after `correct` and `adam_start` (never compat); `decoupled`: AdamW's.
+/// Applies Adam's update after `correct` and `adam_start`, or AdamW's if `decoupled` is set. Never used in
+/// `compat` mode.
 extern "C" __global__ void adam(float *w, const float *grad, const float *start, const float *shift, float *first,
                                 float *second, const float *numbers, unsigned clipped, unsigned decoupled,
                                 unsigned n) {
@@ -257,7 +260,7 @@ extern "C" __global__ void adam(float *w, const float *grad, const float *start,
     }
 }
 
-/// w ← sign(w) max(|w| − η κ, 0)
+/// Soft thresholding: w ← sign(w) max(|w| − η κ, 0)
 extern "C" __global__ void shrink(float *w, const float *numbers, unsigned n) {
     float least = numbers[LR] * numbers[THRESHOLD];
     EACH(i, n) {
@@ -266,12 +269,12 @@ extern "C" __global__ void shrink(float *w, const float *numbers, unsigned n) {
     }
 }
 
-/// Where `frozen` is not 0 the gradient counts as zero.
+/// Zeroes the gradient wherever `frozen` is non-zero.
 extern "C" __global__ void mask(float *grad, const float *frozen, unsigned n) {
     EACH(i, n) if (frozen[i] != 0.0f) grad[i] = 0.0f;
 }
 
-/// Where `frozen` is not 0 the weights are those of the start.
+/// Resets the weights to `start` wherever `frozen` is non-zero.
 extern "C" __global__ void restore(float *w, const float *start, const float *frozen, unsigned n) {
     EACH(i, n) if (frozen[i] != 0.0f) w[i] = start[i];
 }

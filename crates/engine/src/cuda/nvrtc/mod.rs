@@ -1,8 +1,8 @@
-//! CUDA C++ to machine code at run time, by NVIDIA's compiler library.
+//! Compiles CUDA C++ to machine code at run time with NVRTC.
 //!
-//! An own binding rather than cudarc's, whose loader panics where the library is missing, and which
-//! gives PTX only: PTX of a compiler newer than the driver is refused by it, machine code of the same
-//! major version is not.
+//! This binding replaces cudarc's for two reasons. Its loader panics if the library is missing, and it only
+//! produces PTX. A driver rejects PTX from a newer compiler, but accepts machine code from the same major
+//! version.
 
 use super::device::DeviceError;
 use super::library::NVRTC;
@@ -16,14 +16,13 @@ use std::ptr::{null, null_mut};
 pub struct Source {
     /// The file's name.
     pub name: &'static str,
-    /// CUDA C++ without `#include`s of files.
+    /// CUDA C++ source, which must not `#include` any file.
     pub text: &'static str,
 }
 
 #[cfg(test)]
 impl Source {
-    /// The names of its kernels: what stands after `extern "C" __global__ void `, and after launch bounds if
-    /// there are any.
+    /// Iterates over the kernel names, which follow `extern "C" __global__ void ` and any launch bounds.
     pub(super) fn kernels(&self) -> impl Iterator<Item = &'static str> {
         self.text.split("extern \"C\" __global__ void ").skip(1).map(|rest| {
             let bounds = rest.strip_prefix("__launch_bounds__(").and_then(|rest| rest.split_once(')'));
@@ -33,11 +32,11 @@ impl Source {
     }
 }
 
-/// Options with which all kernels are compiled. Products and sums are rounded one by one, as on the CPU; a
-/// kernel that wants them fused says `fmaf`.
+/// Compiler options for all kernels. Multiplications and additions are rounded separately, as on the CPU. A
+/// kernel that needs them fused calls `fmaf`.
 pub(super) const OPTIONS: [&str; 2] = ["--std=c++17", "--fmad=false"];
 
-/// The library, open.
+/// The loaded NVRTC library.
 #[derive(Debug)]
 pub struct Compiler {
     library: Library,
@@ -51,10 +50,10 @@ type Text = unsafe extern "C" fn(Program, *mut c_char) -> c_int;
 
 #[allow(unsafe_code, reason = "a C library: signatures are those of nvrtc.h of CUDA 12 and 13")]
 impl Compiler {
-    /// Opens the library.
+    /// Loads the library.
     ///
     /// # Errors
-    /// Why it cannot be used, and what to install.
+    /// Explains why it is unusable and what to install.
     pub fn open() -> Result<Self, DeviceError> {
         let (library, path) = NVRTC.open()?;
         let mut major = 0;
@@ -79,12 +78,12 @@ impl Compiler {
         &self.path
     }
 
-    /// Major and minor.
+    /// Returns NVRTC's major and minor version.
     pub fn version(&self) -> (u32, u32) {
         self.version
     }
 
-    /// Machine code (cubin) of `source` for compute capability `major.minor`.
+    /// Compiles `source` to machine code (cubin) for compute capability `major.minor`.
     ///
     /// # Errors
     /// The compiler's log.
@@ -94,7 +93,7 @@ impl Compiler {
         let options: Vec<CString> = options.into_iter().map(text).collect::<Result<_, _>>()?;
         let pointers: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
         let program = self.program(source)?;
-        // SAFETY: as in nvrtc.h; the options are strings that end in 0 and outlive the call.
+        // SAFETY: the signature matches nvrtc.h. The options are null-terminated and outlive the call.
         let code = unsafe {
             type Compile = unsafe extern "C" fn(Program, c_int, *const *const c_char) -> c_int;
             self.get::<Compile>(b"nvrtcCompileProgram")?(
@@ -150,17 +149,17 @@ impl Compiler {
     /// # Safety
     /// `F` must be the function's type.
     unsafe fn get<F>(&self, name: &[u8]) -> Result<libloading::Symbol<'_, F>, DeviceError> {
-        // SAFETY: the caller's.
+        // SAFETY: the caller guarantees that `F` is the symbol's type.
         unsafe { self.library.get(name) }
             .map_err(|error| DeviceError::Library(format!("NVRTC is too old: {error}")))
     }
 }
 
-/// A program that NVRTC holds.
+/// An NVRTC program handle, which is destroyed on drop.
 struct Open<'a> {
     compiler: &'a Compiler,
     program: Program,
-    /// Source and name.
+    /// The source and its name, which the program may refer to.
     _strings: [CString; 2],
 }
 

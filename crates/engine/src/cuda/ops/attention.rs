@@ -6,17 +6,17 @@ use super::{THREADS, gradient_of};
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 
-/// Side of the squares of a product, as in `sequence.cu`.
+/// Tile size of the score product. Must match `sequence.cu`.
 const TILE: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Attention {
     heads: usize,
-    /// `[batch, heads, length, length]`
+    /// The attention weights `[batch, heads, length, length]`, saved for the backward pass.
     weights: Option<Array>,
 }
 
-/// Sizes of a launch.
+/// The dimensions of an attention operation.
 #[derive(Clone, Copy)]
 struct Sizes {
     batch: usize,
@@ -39,7 +39,7 @@ impl Sizes {
         1.0 / (self.head as f32).sqrt()
     }
 
-    /// `out = factor · a bᵀ` below the diagonal.
+    /// Computes `out = factor · a bᵀ` on and below the diagonal.
     fn products(self, lane: &Lane, a: Side<'_>, b: Side<'_>, out: &Array, factor: f32) -> Result<()> {
         let tiles = self.length.div_ceil(TILE);
         let sizes = [self.heads, self.length, self.head, a.stride, b.stride].map(Arg::from);
@@ -48,7 +48,8 @@ impl Sizes {
         lane.grid("attention_products", tiles * tiles, self.batch * self.heads, &arguments)
     }
 
-    /// Rows of `a` mixed by the rows or the columns of `m`.
+    /// Computes weighted sums of the rows of `a`. `kernel` takes the weights from either the rows or the
+    /// columns of `m`.
     fn mix(self, lane: &Lane, kernel: &'static str, m: &Array, a: Side<'_>, out: Side<'_>) -> Result<()> {
         let blocks = (self.length * self.head).div_ceil(THREADS);
         let sizes = [self.heads, self.length, self.head, a.stride, out.stride].map(Arg::from);
@@ -56,13 +57,13 @@ impl Sizes {
         lane.grid(kernel, blocks, self.batch * self.heads, &arguments)
     }
 
-    /// Blocks of a softmax, a warp for each row.
+    /// Returns the number of blocks for a softmax with one warp per row.
     fn softmax_blocks(self) -> usize {
         (self.batch * self.heads * self.length).div_ceil(THREADS / 32)
     }
 }
 
-/// A matrix in an array: it begins at the scalar `offset` and has `stride` scalars from row to row.
+/// A strided matrix inside an array. It starts at element `offset`, and its rows are `stride` elements apart.
 #[derive(Clone, Copy)]
 struct Side<'a> {
     array: &'a Array,

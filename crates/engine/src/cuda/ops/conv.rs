@@ -1,4 +1,4 @@
-//! Convolution: one product of the filters with the windows of the whole batch.
+//! Convolution on the GPU, as one matrix product of the filters with the im2col matrix of the whole batch.
 
 use super::super::array::Array;
 use super::super::lane::{Arg, Lane, args};
@@ -10,29 +10,30 @@ use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 use std::sync::Arc;
 
-/// Scalars to which matrix units want rows aligned.
+/// Row alignment that tensor cores need, in elements.
 const ALIGNED: usize = 8;
-/// Scalars of filters whose gradient is cut into parts: how many of these, and terms of a sum that each has.
+/// The gradient of a filter matrix with at most `SMALL` elements is computed as split partial sums. There are
+/// at most `PARTS` of them, each with at least `DEPTH` terms.
 const SMALL: usize = 16_384;
 const PARTS: usize = 132;
 const DEPTH: usize = 256;
-/// Windows of a maximum that a block takes back.
+/// Number of pooling windows per block in the backward pass.
 const WINDOWS: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct Conv {
     window: Window,
     relu: bool,
-    /// The windows `[channels · side², batch · places]` as a factor.
+    /// The im2col matrix `[channels · side², batch · places]`, saved for the backward pass.
     windows: Option<Array>,
 }
 
-/// How the windows of a batch lie.
+/// The dimensions of a batch's im2col matrix.
 struct Layout {
-    /// Rows that are windows, and those with the zeros behind them.
+    /// Number of rows. `padded` includes the rows of zero padding.
     patch: usize,
     padded: usize,
-    /// Scalars of a row.
+    /// Number of columns: the output positions of the whole batch.
     places: usize,
 }
 
@@ -40,7 +41,7 @@ impl Layout {
     fn new(g: &Geometry, precision: Precision) -> Self {
         let patch = g.patch();
         let places = g.batch * g.places();
-        // Sums over rows of odd length are slow on matrix units.
+        // Tensor cores are slow if the inner dimension is unaligned.
         let padded = if precision == Precision::F32 { patch } else { patch.next_multiple_of(ALIGNED) };
         Self { patch, padded, places }
     }
@@ -51,7 +52,7 @@ impl Conv {
         Self { window, relu, windows: None }
     }
 
-    /// Whether the windows are the image itself.
+    /// Returns whether this is a 1×1 convolution whose im2col matrix is the input itself.
     fn is_product(&self) -> bool {
         let Window { side, stride, padding } = self.window;
         side == 1 && stride == 1 && padding == 0
@@ -74,7 +75,8 @@ impl Conv {
         Ok(out)
     }
 
-    /// The filters' product with the windows, which are kept: `[filters, batch · places]`.
+    /// Multiplies the filters by the im2col matrix, giving `[filters, batch · places]`. Saves that matrix for
+    /// the backward pass.
     fn product(&mut self, g: &Geometry, x: &Tensor, weight: &Tensor) -> Result<Array> {
         let windows = self.windows(g, x.array()?)?;
         let lane = windows.lane();
@@ -92,7 +94,8 @@ impl Conv {
         Ok(y)
     }
 
-    /// Gradients of filters and input from that of the product (a factor).
+    /// Computes the gradients of the input and the filters from `dy`, which is already in the product's
+    /// precision.
     fn product_back(
         &self,
         g: &Geometry,
@@ -111,7 +114,8 @@ impl Conv {
         Ok([Some(Tensor::device(self.collect(g, &w, dy, x)?, x.shape())), dw])
     }
 
-    /// The gradient of the filters: a small matrix from sums over all places, which are cut into parts.
+    /// Computes the gradient of the filters. It is a small matrix of long sums, so the sums are split into
+    /// parts.
     fn filters_back(&self, g: &Geometry, dy: &Array, windows: &Array, dw: &Array) -> Result<()> {
         let lane = dy.lane();
         let Layout { patch, padded, places } = Layout::new(g, lane.precision());
@@ -132,7 +136,7 @@ impl Conv {
         lane.grid("sum_parts", dw.len().div_ceil(32), 1, sizes)
     }
 
-    /// The gradient of the input from that of its windows.
+    /// Computes the gradient of the input by col2im.
     fn collect(&self, g: &Geometry, weight: &Array, dy: &Array, x: &Tensor) -> Result<Array> {
         let lane = dy.lane();
         let n = g.batch * g.places();
@@ -152,7 +156,7 @@ impl Conv {
         let Window { side, stride, padding } = g.window;
         let kernel = planes_kernel(side, narrow);
         let threads = g.height * g.columns / 4;
-        // A line of windows is at most as much shorter than one of pixels as the window is wide.
+        // The specialised kernel also requires that the windows of a row span the whole input row.
         let fits = stride == 1 && g.columns.is_multiple_of(4) && (1..=THREADS).contains(&threads);
         if let (Some(kernel), true) = (kernel, fits && g.width < g.columns + side) {
             let planes = g.channels * g.batch;
@@ -169,8 +173,9 @@ impl Conv {
     }
 }
 
-/// Parts of equal length into which sums over `places` are cut for a matrix of `size` scalars, so that all of a
-/// GPU works; 1: the library cuts a larger one by itself, or no number divides them.
+/// Returns the number of equal parts to split sums of `places` terms into, so that an output of `size`
+/// elements fills the GPU. Returns 1 for a large output, which cuBLAS splits itself, or if no part count
+/// divides `places`.
 fn parts_of(places: usize, size: usize) -> usize {
     if size > SMALL {
         return 1;
@@ -179,7 +184,7 @@ fn parts_of(places: usize, size: usize) -> usize {
     (2..=PARTS.min(places / DEPTH)).rev().find(fits).unwrap_or(1)
 }
 
-/// The kernel that collects whole planes, for the usual windows.
+/// Returns the specialised col2im kernel for 3×3 and 5×5 windows.
 fn planes_kernel(side: usize, narrow: bool) -> Option<&'static str> {
     match (side, narrow) {
         (3, false) => Some("col2im_3_wide"),
@@ -190,7 +195,7 @@ fn planes_kernel(side: usize, narrow: bool) -> Option<&'static str> {
     }
 }
 
-/// Rows of `width` with zeros up to `stride`.
+/// Pads rows of `width` elements with zeros to `stride` elements.
 fn widened(lane: &Arc<Lane>, x: &Array, rows: usize, width: usize, stride: usize) -> Result<Array> {
     let n = rows * stride;
     let (out, kernel) = match x.size() {
@@ -239,17 +244,17 @@ impl Operation for Conv {
     }
 }
 
-/// Convolution, rectifier and the maximum of windows that lie side by side.
+/// Fused convolution, ReLU and max pooling with non-overlapping windows.
 #[derive(Debug)]
 pub(crate) struct Pooled {
     conv: Conv,
     side: usize,
-    /// Place of the maximum in its window, for each result.
+    /// The position of the maximum within each pooling window.
     chosen: Option<Array>,
 }
 
 impl Pooled {
-    /// `None`: windows of the maximum overlap or are padded.
+    /// Returns `None` if the pooling windows overlap, are padded or have a side of 16 or more.
     pub(crate) fn new(window: Window, pool: Window) -> Option<Self> {
         let apart = pool.side == pool.stride && pool.padding == 0 && pool.side < 16;
         apart.then(|| Self { conv: Conv::new(window, true), side: pool.side, chosen: None })

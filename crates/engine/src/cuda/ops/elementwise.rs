@@ -62,7 +62,7 @@ impl Operation for Sum {
     }
 }
 
-/// `a + b` in new memory, b repeated.
+/// Returns `a + b` in a new array, broadcasting `b`.
 pub(crate) fn added(a: &Tensor, b: &Tensor, relu: bool) -> Result<Tensor> {
     let x = a.array()?;
     let y = x.lane().scratch::<f32>(x.len())?;

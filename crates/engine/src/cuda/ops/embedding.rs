@@ -1,4 +1,4 @@
-//! Look-up of rows.
+//! Embedding lookup on the GPU.
 
 use super::super::array::Array;
 use super::super::lane::args;
@@ -13,7 +13,7 @@ pub(crate) struct Embedding {
 }
 
 impl Embedding {
-    /// Takes rows that lie on the device, in sequences of `length`.
+    /// Creates a lookup of the token ids in `rows`, which form sequences of `length`.
     pub(crate) fn new(rows: Array, length: usize) -> Self {
         Self { rows, length }
     }

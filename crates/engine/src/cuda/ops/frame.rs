@@ -1,11 +1,11 @@
-//! The frame of a visual prompt.
+//! Adds a visual prompt to the border of images on the GPU.
 
 use super::super::lane::args;
 use super::gradient_of;
 use crate::tape::Operation;
 use crate::tensor::{Result, Tensor, bail};
 
-/// Operation on images `[b, h, w, c]`; its operands are images, up, down, left, right.
+/// The operands are the images `[b, h, w, c]` and the prompt's top, bottom, left and right parts.
 #[derive(Debug)]
 pub(crate) struct Frame {
     padding: usize,

@@ -10,7 +10,7 @@ use crate::tensor::{Result, Tensor, bail};
 #[derive(Debug)]
 pub(crate) struct Linear {
     pub(crate) relu: bool,
-    /// The input as a factor.
+    /// The input in the product's precision, saved for the backward pass.
     x: Option<Array>,
 }
 
@@ -37,7 +37,7 @@ impl Operation for Linear {
         let left = Factor::rows(&x, inputs);
         let right = Factor::columns(&w, inputs);
         x.lane().product([rows, outputs, inputs], left, right, Factor::rows(&y, outputs), false)?;
-        // A rectified result goes to another layer.
+        // A ReLU output feeds another layer, so write its bfloat16 copy now.
         let narrow = if self.relu { twin(x.lane(), y.len())? } else { None };
         finish(&y, operands.get(2).copied(), 1, outputs, self.relu, narrow.as_ref())?;
         self.x = Some(x);

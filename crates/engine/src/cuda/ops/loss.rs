@@ -1,23 +1,23 @@
-//! Softmax cross-entropy: the backward pass begins with its gradient.
+//! Softmax cross-entropy on the GPU. Its gradient starts the backward pass.
 
 use super::super::array::Array;
 use super::super::lane::args;
 use super::THREADS;
 use crate::tensor::{Result, Tensor};
 
-/// Place for the sums of each step.
+/// GPU buffers that collect the loss and accuracy of each step.
 #[derive(Debug, Clone)]
 pub(in crate::cuda) struct Tallies {
-    /// Losses, f64 each.
+    /// The summed loss of each step, as f64.
     pub(in crate::cuda) losses: Array,
-    /// Hits, u32 each.
+    /// The number of correct predictions in each step, as u32.
     pub(in crate::cuda) hits: Array,
-    /// Two u32: the step, and the examples so far.
+    /// Two u32 counters: the current step and the examples consumed so far.
     pub(in crate::cuda) state: Array,
 }
 
-/// Loss and hits of `logits` to the present step's place in `tallies`, if they are wanted, and with a
-/// `scale` that times the gradient of the loss's sum.
+/// Computes the cross-entropy of `logits`. If `tallies` is given, records the loss and correct predictions
+/// for the current step. If `scale` is given, returns `scale` times the gradient of the summed loss.
 pub(in crate::cuda) fn cross_entropy(
     logits: &Tensor,
     labels: &Array,

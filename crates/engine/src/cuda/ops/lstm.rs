@@ -1,4 +1,4 @@
-//! The recurrent part of an LSTM layer: per step a product and one kernel.
+//! The recurrent part of an LSTM layer. Each time step is one matrix product and one kernel.
 
 use super::super::array::Array;
 use super::super::lane::args;

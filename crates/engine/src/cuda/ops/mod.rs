@@ -1,9 +1,9 @@
-//! The layers' operations on a device: each is what the CPU's operation of the same name becomes where
-//! its operands lie on a GPU.
+//! GPU implementations of the layer operations. Each replaces the CPU operation of the same name when its
+//! operands are on a GPU.
 //!
-//! Shapes are labelled as on the CPU; images lie as [channels, batch, height, width] (`common.cuh`).
-//! Gradients of parameters are written to their place in the flat gradient. Nothing is changed in place
-//! that another may hold.
+//! Tensors report the same shapes as on the CPU, but images are stored as [channels, batch, height, width]
+//! (see `common.cuh`). Parameter gradients are written directly into the flat gradient vector. No operation
+//! modifies an array that another may still hold.
 
 pub(crate) mod attention;
 pub(crate) mod conv;
@@ -22,7 +22,8 @@ use super::placement::Precision;
 use crate::tensor::{Result, Tensor};
 use std::sync::Arc;
 
-/// Memory for the gradient of `tensor`: its place if it is a parameter, else new memory.
+/// Returns the array for the gradient of `tensor`: its slice of the flat gradient if it is a parameter, or
+/// else scratch memory.
 fn gradient_of(tensor: &Tensor) -> Result<Array> {
     let array = tensor.array()?;
     match array.gradient() {
@@ -31,7 +32,7 @@ fn gradient_of(tensor: &Tensor) -> Result<Array> {
     }
 }
 
-/// `array` as a factor of a product: itself, or in bfloat16.
+/// Returns `array` in the precision used for matrix products, converting it to bfloat16 if necessary.
 fn factor(array: &Array) -> Result<Array> {
     let lane = array.lane();
     if lane.precision() != Precision::Bf16 {
@@ -45,7 +46,8 @@ fn factor(array: &Array) -> Result<Array> {
     Ok(narrow)
 }
 
-/// The gradient before a rectifier (`result`; none: there was none), in f32 and as a factor.
+/// Backpropagates `gradient` through the ReLU whose output was `result`, if any. Returns it both in f32 and
+/// in the product's precision.
 fn slopes(gradient: &Array, result: Option<&Array>) -> Result<(Array, Array)> {
     let lane = gradient.lane();
     let n = gradient.len();
@@ -63,12 +65,12 @@ fn slopes(gradient: &Array, result: Option<&Array>) -> Result<(Array, Array)> {
     Ok((wide, factor))
 }
 
-/// Threads that share a sum over `length` elements: a power of two up to a block.
+/// Returns the number of threads for a sum of `length` elements: a power of two, at most one block.
 fn lanes(length: usize) -> usize {
     length.div_ceil(4).next_power_of_two().clamp(1, THREADS)
 }
 
-/// Sums of `segments` neighbouring runs of `length` to `out`.
+/// Sums each of `segments` consecutive runs of `length` values into `out`.
 fn sum_segments(lane: &Arc<Lane>, x: &Array, out: &Array, segments: usize, length: usize) -> Result<()> {
     let parts = (length / 2_048).clamp(1, 64);
     if parts == 1 {
@@ -92,12 +94,12 @@ fn segments_of(
     lane.grid("sum_segments", blocks, parts, args![x, out, segments, length, lanes])
 }
 
-/// Parts into which the rows of a column sum are cut.
+/// Returns the number of parts that a column sum over `rows` rows is split into.
 fn parts(rows: usize) -> usize {
     (rows / 64).clamp(1, 64)
 }
 
-/// Sums of the columns of a matrix with rows of `width` to `out`.
+/// Sums each column of a `rows` × `width` matrix into `out`.
 fn sum_columns(lane: &Arc<Lane>, x: &Array, out: &Array, rows: usize, width: usize) -> Result<()> {
     let parts = parts(rows);
     let columns = width.div_ceil(32);
@@ -109,8 +111,8 @@ fn sum_columns(lane: &Arc<Lane>, x: &Array, out: &Array, rows: usize, width: usi
     lane.grid("sum_columns", columns, 1, args![&partial, out, parts, width])
 }
 
-/// `y = x + bias`, rectified if asked for, and to `narrow`; element i has bias `i / inner % width`. In place,
-/// nobody else has `y` yet.
+/// Adds the bias to `y` in place, applies an optional ReLU and copies the result to `narrow`. Element i uses
+/// bias `i / inner % width`. `y` must not be shared yet.
 fn finish(
     y: &Array,
     bias: Option<&Tensor>,
@@ -126,7 +128,7 @@ fn finish(
     y.lane().each("bias_act", y.len(), args![y, y, narrow, bias, y.len(), inner, width, relu])
 }
 
-/// Memory for `n` values in bfloat16 beside those in f32, where products want them.
+/// Allocates a bfloat16 copy of `n` values, if products use bfloat16.
 fn twin(lane: &Arc<Lane>, n: usize) -> Result<Option<Array>> {
     (lane.precision() == Precision::Bf16).then(|| lane.scratch::<u16>(n)).transpose()
 }

@@ -1,4 +1,4 @@
-//! Pooling, and the end of an image.
+//! Max pooling, global average pooling and flattening on the GPU.
 
 use super::super::array::Array;
 use super::super::lane::args;
@@ -10,7 +10,7 @@ use crate::tensor::{Result, Tensor, bail};
 #[derive(Debug)]
 pub(crate) struct MaxPool {
     window: Window,
-    /// Place of the maximum in its window, for each output.
+    /// The position of the maximum within each window.
     chosen: Option<Array>,
 }
 

@@ -1,9 +1,10 @@
-//! Single-threaded matrix product behind safe functions.
+//! Single-threaded matrix multiplication (GEMM) behind a safe interface.
 //!
-//! One kernel per kind of processor (AVX-512, AVX2, plain Rust; NEON through the compiler) with one
-//! order of summation, so that a product has the same bytes on every processor that can multiply and
-//! add with one rounding. Training multiplies by thin matrices, where it pays to read the left factor
-//! in place and to pack a right factor once that is used many times. No threads: see `shards.rs`.
+//! There is one kernel per instruction set: AVX-512, AVX2 and plain Rust, which the compiler vectorises for
+//! NEON. All sum in the same order, so products are bit-identical on every CPU with fused multiply-add.
+//!
+//! Training multiplies thin matrices. It is therefore fastest to read the left operand in place, and to pack
+//! a reused right operand once. Threading happens in `shards.rs`.
 
 #![allow(clippy::needless_pass_by_value, reason = "a destination is consumed: it is written")]
 
@@ -23,12 +24,12 @@ use crate::buffer::Buffer;
 use std::ops::Range;
 use tile::{BEST, Kernel, Starts, Tile};
 
-/// Largest depth that one pass over the panels takes, so that a panel stays in the nearest caches.
+/// Maximum depth (inner dimension) of one pass, chosen so that a panel stays in cache.
 const DEPTH: usize = 512;
-/// Scalars of the left factor that stay in the second cache while the panels pass by.
+/// Number of elements of the left operand that are kept in the L2 cache while the panels are streamed.
 const BLOCK: usize = 64 * 1_024;
 
-/// The instructions that matrix products use on this processor, for people.
+/// Returns the name of the instruction set that matrix products use on this CPU.
 pub fn instructions() -> &'static str {
     BEST.name
 }
@@ -42,7 +43,7 @@ pub(crate) struct Matrix<'a> {
 }
 
 impl<'a> Matrix<'a> {
-    /// Rows of `stride` elements.
+    /// Creates a row-major matrix whose rows are `stride` elements apart.
     pub(crate) fn rows(data: &'a [f32], stride: usize) -> Self {
         Self { data, row: stride, column: 1 }
     }
@@ -60,40 +61,40 @@ impl<'a> Matrix<'a> {
     }
 }
 
-/// The destination: rows of `stride` elements.
+/// The output matrix of a product, with rows `stride` elements apart.
 #[derive(Debug)]
 pub(crate) struct Target<'a> {
     data: &'a mut [f32],
     stride: usize,
     add: bool,
-    /// Row to which the product is added, in place of what is there.
+    /// A row that is added to each row of the product, instead of the existing contents.
     bias: Option<&'a [f32]>,
 }
 
 impl<'a> Target<'a> {
-    /// Overwrites what is there.
+    /// Creates an output that the product overwrites.
     pub(crate) fn replace(data: &'a mut [f32], stride: usize) -> Self {
         Self { data, stride, add: false, bias: None }
     }
 
-    /// Adds to what is there.
+    /// Creates an output that the product is added to.
     pub(crate) fn add(data: &'a mut [f32], stride: usize) -> Self {
         Self { data, stride, add: true, bias: None }
     }
 
-    /// Overwrites what is there by the product plus `bias`, in each row.
+    /// Creates an output that is overwritten with the product plus `bias` in each row.
     pub(crate) fn biased(data: &'a mut [f32], stride: usize, bias: &'a [f32]) -> Self {
         Self { data, stride, add: true, bias: Some(bias) }
     }
 
-    /// The destination for one of several parts of the depth: all but the first add to what is there.
+    /// Returns the output for one block of the depth. Every block after the first accumulates.
     fn part(&mut self, is_first: bool) -> Target<'_> {
         let add = self.add || !is_first;
         let bias = self.bias.filter(|_| is_first);
         Target { data: &mut *self.data, stride: self.stride, add, bias }
     }
 
-    /// Place of a tile's result, and of what is added to it with the distance of its rows.
+    /// Returns pointers to a tile's output and to the values added to it, with the row stride of the latter.
     fn place(&mut self, row: usize, column: usize) -> (*mut f32, *const f32, usize) {
         let result = self.data[row * self.stride + column..].as_mut_ptr();
         match self.bias {
@@ -109,7 +110,7 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Starts of the rows of a left factor.
+/// The row offsets of a left operand.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Rows<'a> {
     /// Rows at equal distances.
@@ -118,7 +119,7 @@ pub(crate) enum Rows<'a> {
     At(&'a [usize]),
 }
 
-/// A left factor whose rows may overlap and be made of pieces: element `(i, s · run + p)` lies at
+/// A left operand whose rows may overlap and consist of several segments. Element `(i, s · run + p)` is at
 /// `row i + segment s + p · column`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Left<'a> {
@@ -129,11 +130,11 @@ pub(crate) struct Left<'a> {
     pub(crate) segments: &'a [usize],
 }
 
-/// A right factor in the kernel's order.
+/// A right operand packed in the order in which the kernel reads it.
 #[derive(Debug)]
 pub(crate) struct Packed {
     values: Buffer,
-    /// Depths of the blocks, one after the other; each has all columns.
+    /// The depth of each consecutive block. Every block spans all columns.
     blocks: Vec<usize>,
     columns: usize,
 }
@@ -193,7 +194,7 @@ fn product_with(kernel: Kernel, [m, n, k]: [usize; 3], c: Target<'_>, a: Matrix<
     order::product(kernel, [m, n, k], c, a, b);
 }
 
-/// Multiplies as [`product`] does, with a right factor that was packed before.
+/// Like [`product`], with a right operand that is already packed.
 pub(crate) fn product_packed(m: usize, mut c: Target<'_>, a: Matrix<'_>, b: &Packed) {
     let mut first = 0;
     for (index, &depth) in b.blocks.iter().enumerate() {
@@ -203,8 +204,7 @@ pub(crate) fn product_packed(m: usize, mut c: Target<'_>, a: Matrix<'_>, b: &Pac
     }
 }
 
-/// Multiplies as [`product`] does, with a left factor made of pieces: block `i` of `b` belongs to
-/// `pieces(i)`.
+/// Like [`product`], with a segmented left operand. Block `i` of `b` is multiplied by `pieces(i)`.
 pub(crate) fn product_pieces<'a>(mut c: Target<'_>, pieces: impl Fn(usize) -> Left<'a>, b: &Packed) {
     for index in 0..b.blocks.len() {
         let target = c.part(index == 0);
@@ -212,17 +212,17 @@ pub(crate) fn product_pieces<'a>(mut c: Target<'_>, pieces: impl Fn(usize) -> Le
     }
 }
 
-/// Columns of a panel of the kernel.
+/// Returns the number of columns in one of the kernel's panels.
 pub(crate) fn panel_width() -> usize {
     2 * BEST.lanes
 }
 
-/// Multiplies as [`product`] does, with a right factor of [`panel_width`] columns that lies row after row.
+/// Like [`product`], with a right operand that is one row-major panel of [`panel_width`] columns.
 pub(crate) fn product_panel(c: Target<'_>, left: Left<'_>, panel: &[f32]) {
     multiply(*BEST, c, left, panel, panel_width());
 }
 
-/// Multiplies as [`multiply`] does, by the first `m` rows of a plain left factor, as deep as `depth` says.
+/// Like [`multiply`], for the first `m` rows and the `depth` range of an ordinary matrix.
 fn multiply_plain(
     kernel: Kernel,
     c: Target<'_>,
@@ -241,7 +241,7 @@ fn multiply_plain(
     multiply(kernel, c, left, panels, n);
 }
 
-/// All tiles of one block of the depth.
+/// Computes all tiles for one block of the depth.
 #[allow(unsafe_code, reason = "the kernel takes pointers; every bound is checked here")]
 fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n: usize) {
     let (m, furthest) = match left.rows {
@@ -284,8 +284,8 @@ fn multiply(kernel: Kernel, mut c: Target<'_>, left: Left<'_>, panels: &[f32], n
                     base,
                     base_stride,
                 };
-                // SAFETY: the assertions above bound every index that the tile reaches; the destination is
-                // borrowed exclusively and its rows do not overlap; the kernel suits this processor.
+                // SAFETY: the assertions above bound every index that the tile accesses. The output is
+                // borrowed exclusively and its rows do not overlap. The CPU supports the kernel.
                 unsafe { (kernel.run)(&tile) }
             }
         }

@@ -1,8 +1,8 @@
-//! Products whose left factor is brought into the kernel's order, too.
+//! Matrix products that also pack the left operand.
 //!
-//! Rows that lie a multiple of 4 KiB apart, as those of one time step or of a transposed activation do, have the same
-//! few places in the nearest cache and push each other out of it. Where many panels need them, they are copied side by
-//! side first. Every sum has the same terms in the same order as without that.
+//! Rows that are a multiple of 4 KiB apart map to the same L1 cache sets and evict each other. This happens
+//! with the rows of one time step or of a transposed activation. If many panels need such rows, they are
+//! first copied into a contiguous buffer. The order of summation does not change.
 
 use super::pack::panels;
 use super::tile::{Kernel, Starts, Tile};
@@ -13,22 +13,22 @@ use crate::buffer::Buffer;
 use simd::vectorised;
 use std::ops::Range;
 
-/// Columns of the right factor from which on it pays.
+/// Minimum number of columns in the right operand for which packing is worthwhile.
 const MANY: usize = 128;
-/// Scalars in 4 KiB.
+/// Number of `f32` elements in 4 KiB.
 const PAGE: usize = 1_024;
-/// Steps along the depth that are copied tile by tile, while as many after them are prefetched.
+/// Number of depth steps copied per tile at a time. The same number of following steps is prefetched.
 const STEPS: usize = 8;
-/// Most scalars that are copied at once, whatever the number of rows: what is too many is overwritten by the next
-/// step, or lies behind the last one.
+/// Maximum width of one copy, regardless of the row count. Excess elements are overwritten by the next step
+/// or land in the padding after the last.
 const AT_ONCE: usize = 16;
 
-/// Whether it pays, for a right factor of `n` columns.
+/// Returns whether packing `a` is worthwhile for a right operand of `n` columns.
 pub(super) fn pays(a: Matrix<'_>, n: usize) -> bool {
     n >= MANY && (a.row == 1 || a.row.is_multiple_of(PAGE))
 }
 
-/// Multiplies the first `m` rows of `a`, as deep as `depth` says, by packed panels of `n` columns.
+/// Multiplies the first `m` rows and the `depth` range of `a` by packed panels of `n` columns.
 #[allow(unsafe_code, reason = "the kernel takes pointers; every bound is checked here")]
 pub(super) fn multiply(
     kernel: Kernel,
@@ -74,15 +74,17 @@ pub(super) fn multiply(
                     base,
                     base_stride,
                 };
-                // SAFETY: `left` holds `run` steps of `rows`, `panel` as many of its width; the destination is
-                // borrowed exclusively, and its rows do not overlap; the kernel suits this processor.
+                // SAFETY: `left` holds `run` steps of `rows` elements, and `panel` holds `run` steps of its
+                // width. The output is borrowed exclusively and its rows do not overlap. The CPU supports the
+                // kernel.
                 unsafe { (kernel.run)(&tile) }
             }
         }
     }
 }
 
-/// Copies the rows of tiles to equal parts of `near`: at each step along the depth their scalars lie side by side.
+/// Packs each tile's rows into an equal part of `near`, so that the elements of one depth step are
+/// contiguous.
 fn bring(kernel: Kernel, a: Matrix<'_>, run: usize, tiles: &[Range<usize>], near: &mut [f32]) {
     let room = run * kernel.rows + AT_ONCE;
     if a.row != 1 {
@@ -112,7 +114,7 @@ fn bring(kernel: Kernel, a: Matrix<'_>, run: usize, tiles: &[Range<usize>], near
     );
 }
 
-/// Copies `count` scalars, and `N` where both sides have as many.
+/// Copies at least `count` elements, using a fixed-size copy of `N` if both slices are long enough.
 #[inline(always)]
 fn copy<const N: usize>(from: &[f32], to: &mut [f32], count: usize) {
     match (from.first_chunk::<N>(), to.first_chunk_mut::<N>()) {

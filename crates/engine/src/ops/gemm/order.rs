@@ -1,8 +1,8 @@
-//! Order in which a product of two plain matrices goes through panels, tiles and depth.
+//! Chooses the loop order over panels, tiles and depth for a product of two ordinary matrices.
 //!
-//! A training step on a few examples multiplies them by matrices of weights that are larger than the caches, and
-//! writes a gradient as large: what counts is that each of those passes by once. Every order sums the same
-//! numbers in the same way, so that which one is taken never shows in a result.
+//! A small-batch training step multiplies by weight matrices that are larger than the caches, and writes an
+//! equally large gradient. The aim is to stream each of them through the cache only once. Every loop order
+//! performs the same sums, so the choice never affects the result.
 
 use super::pack::{self, packed_length, panels};
 use super::tile::{Kernel, Starts, Tile};
@@ -10,20 +10,22 @@ use super::{DEPTH, Matrix, Target, Upcoming, multiply_plain};
 use crate::buffer::Buffer;
 use std::ops::Range;
 
-/// Scalars of a factor that stay in the second cache while the other one passes by.
+/// Maximum size in elements of an operand that can stay in the L2 cache while the other is streamed.
 const NEAR: usize = 128 * 1_024;
-/// Rows of a left factor up to which to read a right factor where it lies costs less than to pack it.
+/// With up to this many rows in the left operand, reading the right operand in place is cheaper than packing
+/// it.
 const FEW: usize = 64;
 
-/// Nesting of the loops, from the outside to the inside.
+/// The nesting of the loops, from outermost to innermost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Order {
-    /// Tiles of rows, then panels: for a destination that is large and of few terms, whose rows are so written
-    /// from left to right while all of the right factor stays near.
+    /// Row tiles, then panels. Suits a large output with a small depth, whose rows are written sequentially
+    /// while the right operand stays cached.
     Rows,
-    /// Panels, then depth, then tiles: for few rows, which stay near while the right factor passes by.
+    /// Panels, then depth, then tiles. Suits a left operand with few rows, which stays cached while the right
+    /// operand is streamed.
     Panels,
-    /// Depth, then panels, then tiles: for two large factors.
+    /// Depth, then panels, then tiles. Suits two large operands.
     Depth,
 }
 
@@ -74,7 +76,7 @@ fn in_order(
     }
 }
 
-/// Parts of the depth, one for each pass.
+/// Splits the depth into ranges, one per pass.
 fn depths(k: usize) -> impl Iterator<Item = Range<usize>> {
     let count = k.div_ceil(DEPTH);
     (0..count).map(move |i| k * i / count..k * (i + 1) / count)
@@ -87,22 +89,22 @@ struct Product<'a> {
     c: Target<'a>,
     a: Matrix<'a>,
     b: Matrix<'a>,
-    /// Room for a panel that is packed.
+    /// Scratch space for a packed panel.
     panel: Buffer,
 }
 
-/// Columns of the right factor for one panel's tiles.
+/// The columns of the right operand that form one panel.
 #[derive(Clone, Copy)]
 struct Columns<'a> {
     data: &'a [f32],
-    /// Distance of rows, if they are not packed.
+    /// The row stride, if the panel is not packed.
     apart: Option<usize>,
     first: usize,
     used: usize,
 }
 
 impl Product<'_> {
-    /// Goes through tiles of rows, then panels; for a depth of one pass.
+    /// Loops over row tiles and then panels. The depth must fit in one pass.
     fn rows_first(&mut self, k: usize) {
         let Self { kernel, n, .. } = *self;
         let mut packed = Buffer::any(packed_length(kernel, k, n));
@@ -125,7 +127,7 @@ impl Product<'_> {
         }
     }
 
-    /// The tiles of a panel, which is packed if it must be.
+    /// Computes all tiles of one panel, packing it first if necessary.
     fn panel(&mut self, first: usize, used: usize, width: usize, depth: Range<usize>) {
         let b = self.b;
         if b.column == 1 && used == width && self.m <= FEW {
@@ -140,7 +142,7 @@ impl Product<'_> {
         let rest = Matrix { data: &b.data[first * b.column..], ..b };
         pack::pack(self.kernel, rest, depth.clone(), used, &mut panel[..depth.len() * width]);
         let columns = Columns { data: &panel, apart: None, first, used };
-        // A factor that is stored by columns is read in one run, which the processor prefetches itself.
+        // A column-major operand is read sequentially, which the hardware prefetcher handles.
         let has_next = b.column == 1 && first + width < self.n;
         let next = has_next.then(|| Upcoming::new(b.data, first + width, b.row, width));
         let rows_per_tile = depth.len().div_ceil(self.m.div_ceil(self.kernel.rows));
@@ -153,7 +155,7 @@ impl Product<'_> {
         self.panel = panel;
     }
 
-    /// The rows of the tiles.
+    /// Iterates over the row range of each tile.
     fn tiles(&self) -> impl Iterator<Item = Range<usize>> + use<> {
         self.kernel.tiles(0..self.m)
     }
@@ -187,8 +189,8 @@ impl Product<'_> {
             base,
             base_stride,
         };
-        // SAFETY: `product` has checked left factor and destination, whose rows do not overlap, and the
-        // assertion the right factor; the kernel suits this processor.
+        // SAFETY: `product` has checked the left operand and the output, whose rows do not overlap. The
+        // assertion above checks the right operand. The CPU supports the kernel.
         unsafe { (kernel.run)(&tile) }
     }
 }
@@ -201,7 +203,7 @@ mod tests {
         testing::{assert_close, numbers},
     };
 
-    /// The product in an order, added to `start`.
+    /// Computes the product in the given loop order, adding it to fixed pseudo-random values.
     fn compute(order: Order, kernel: Kernel, size: [usize; 3], a: Matrix<'_>, b: Matrix<'_>) -> Vec<f32> {
         let [m, n, _] = size;
         let mut c = numbers(m * (n + 1), 3);

@@ -1,7 +1,7 @@
-//! Brings the right factor into the order in which the kernel reads it.
+//! Packs the right operand in the order in which the kernel reads it.
 //!
-//! A panel holds as many columns as two registers (one for the last, if it suffices), row after row, so
-//! that the kernel reads one contiguous run. Columns that do not exist are never stored.
+//! A panel is two registers wide, or one if that is enough for the last columns. It is stored row by row, so
+//! the kernel reads it sequentially. Results for padding columns are never stored.
 
 use super::Matrix;
 use super::tile::Kernel;
@@ -9,15 +9,15 @@ use super::transpose::transpose;
 use super::vector::prefetch;
 use crate::buffer::LINE;
 
-/// Rows that are read from left to right together, while as many below them are prefetched.
+/// Number of rows copied together. The same number of following rows is prefetched.
 const ROWS_AT_ONCE: usize = 8;
 
-/// Scalars of all panels of a `depth × n` matrix.
+/// Returns the packed size of a `depth × n` matrix, in elements.
 pub(super) fn packed_length(kernel: Kernel, depth: usize, n: usize) -> usize {
     depth * n.next_multiple_of(kernel.lanes)
 }
 
-/// The panels of `n` columns: (first column, columns in use, width).
+/// Iterates over the panels for `n` columns, as (first column, columns in use, width).
 pub(super) fn panels(kernel: Kernel, n: usize) -> impl Iterator<Item = (usize, usize, usize)> {
     (0..n).step_by(2 * kernel.lanes).map(move |first| {
         let used = (n - first).min(2 * kernel.lanes);
@@ -44,7 +44,7 @@ pub(super) fn pack(
             }
             let from = &matrix.data[(rows.start + top) * matrix.row + first * matrix.column..];
             match (matrix.column, used) {
-                // Lengths that the compiler knows need no call for each row.
+                // Constant lengths let the compiler inline the copy of each row.
                 (1, 16) => copy_rows(from, matrix.row, 16, part, 16),
                 (1, 32) => copy_rows(from, matrix.row, 32, part, 32),
                 (1, _) => copy_rows(from, matrix.row, used, part, width),

@@ -1,8 +1,9 @@
-//! Products whose left factor is mostly zeros, as the gradient behind a rectifier is.
+//! Matrix products whose left operand is mostly zeros, such as the gradient after a ReLU.
 //!
-//! A row of the result is the sum of those rows of the right factor whose coefficient is not zero. A strip of it stays
-//! in registers, and the same strip of the right factor in the nearest cache, so that a term costs little more than
-//! in a tile. Every sum has the terms of the dense product in their order, without those that add nothing.
+//! Each output row is a weighted sum of the right operand's rows with non-zero coefficients. A strip of the
+//! output row stays in registers, and the same strip of the right operand in the L1 cache. A term therefore
+//! costs little more than in the dense kernel. The non-zero terms are summed in the same order as in the
+//! dense product.
 
 #![allow(unsafe_code, reason = "a matrix kernel; `new` and `multiply` check every bound")]
 
@@ -13,50 +14,52 @@ use algorithms::is_finite;
 use simd::vectorised;
 use std::ops::Range;
 
-/// Most scalars of a strip.
+/// Maximum width of a strip, in elements.
 const WIDEST: usize = 128;
-/// Most registers of a strip.
+/// Maximum width of a strip, in registers.
 const REGISTERS: usize = 12;
-/// Largest depth: a bit for each term, and a strip of the right factor that fits the nearest cache.
+/// Maximum depth. Each term needs one bit of a mask, and a strip of the right operand must fit in the L1
+/// cache.
 const DEEPEST: usize = u64::BITS as usize;
-/// Largest share of coefficients other than zero at which the sparse product is taken.
+/// Maximum fraction of non-zero coefficients for which the sparse product is used.
 const DENSEST: f32 = 0.625;
-/// Rows by which the result is prefetched.
+/// Prefetch distance for the output, in rows.
 const AHEAD: usize = 2;
 
-/// The factors of `leftᵀ · right`, where it pays to leave out the zeros of `left`.
+/// The operands of `leftᵀ · right`, for a `left` that is sparse enough to skip its zeros.
 #[derive(Debug)]
 pub(crate) struct SparseProduct<'a> {
     left: &'a [f32],
     right: &'a [f32],
     columns: usize,
-    /// Mask of each row of the result: a bit for each coefficient that is not zero.
+    /// For each output row, a bit mask of its non-zero coefficients.
     terms: Vec<u64>,
 }
 
 /// One call of the kernel: a strip of consecutive rows of the result.
 #[derive(Debug)]
 pub(super) struct Strip<'a> {
-    /// Terms of the rows.
+    /// The bit mask of non-zero terms for each row.
     terms: &'a [u64],
-    /// The left factor from the first row's coefficient on, rows of `left_stride`.
+    /// The left operand, starting at the first row's coefficient, with row stride `left_stride`.
     left: &'a [f32],
     left_stride: usize,
-    /// Strips of the right factor's rows. Addresses: with an index, a load is a second operation on Intel's cores.
+    /// Pointers to the strip in each row of the right operand. Pointers are used because an indexed load
+    /// costs an extra micro-op on Intel cores.
     right: [*const f32; DEEPEST],
     /// Width, in registers.
     pub(super) registers: usize,
-    /// The result from the strip's first column on, rows of `stride`.
+    /// The output, starting at the strip's first column, with row stride `stride`.
     result: &'a mut [f32],
     stride: usize,
 }
 
 impl<'a> SparseProduct<'a> {
-    /// Takes the factors of a result of so many rows and columns. `None`: the dense product is faster, or differs,
-    /// since zero times infinity is no number.
+    /// Prepares a product with a `rows` × `columns` result. Returns `None` if the dense product is faster.
+    /// Also returns `None` if `right` is not finite, because skipping zero times infinity would lose a NaN.
     ///
     /// # Panics
-    /// Panics if the factors differ in depth.
+    /// Panics if the operands differ in depth.
     pub(crate) fn new(left: &'a [f32], right: &'a [f32], [rows, columns]: [usize; 2]) -> Option<Self> {
         assert_eq!(left.len() * columns, right.len() * rows, "the factors differ in depth");
         if left.is_empty() || columns < WIDEST || right.len() > DEEPEST * columns {
@@ -68,7 +71,7 @@ impl<'a> SparseProduct<'a> {
         (pays && is_finite(right)).then_some(Self { left, right, columns, terms })
     }
 
-    /// Overwrites `to` by some rows of the product.
+    /// Writes the given `rows` of the product to `to`.
     pub(crate) fn write(&self, rows: Range<usize>, to: &mut [f32]) {
         self.multiply(*BEST, rows, to);
     }
@@ -93,14 +96,14 @@ impl<'a> SparseProduct<'a> {
                 result: to.get_mut(first..).unwrap_or_default(),
                 stride: columns,
             };
-            // SAFETY: only rows that both factors have are terms, and `near` has a strip of each; the kernel suits
-            // this processor.
+            // SAFETY: the masks select only rows that both operands have, and `near` holds a strip of each.
+            // The CPU supports the kernel.
             unsafe { (kernel.strip)(&mut strip) }
         }
     }
 }
 
-/// Makes a mask of each column of a matrix: a bit for each row in which it is not zero.
+/// Returns, for each column of a matrix, a bit mask of the rows in which it is non-zero.
 fn nonzeros(matrix: &[f32], columns: usize) -> Vec<u64> {
     let mut all = vec![0; columns];
     vectorised(
@@ -116,14 +119,14 @@ fn nonzeros(matrix: &[f32], columns: usize) -> Vec<u64> {
     all
 }
 
-/// Registers of a strip: as few strips as can be, and as narrow.
+/// Returns the strip width in registers: the narrowest that still gives the fewest strips.
 fn registers(kernel: Kernel, columns: usize) -> usize {
     let all = columns.div_ceil(kernel.lanes);
     let most = REGISTERS.min(WIDEST / kernel.lanes);
     all.div_ceil(all.div_ceil(most))
 }
 
-/// SAFETY: as `Kernel::strip`, with `N` registers.
+/// SAFETY: the contract of `Kernel::strip` must hold, with `N` registers.
 #[inline(always)]
 pub(super) unsafe fn compute<V: Vector, const N: usize>(strip: &mut Strip<'_>) {
     let Strip { terms, left, left_stride, stride, .. } = *strip;
@@ -157,7 +160,7 @@ mod tests {
     use super::*;
     use crate::ops::testing::numbers;
 
-    /// Numbers of which about two thirds are zero.
+    /// Returns pseudo-random numbers, about two thirds of which are zero.
     fn rectified(count: usize) -> Vec<f32> {
         numbers(count, 1).into_iter().map(|value| (value - 0.33).max(0.0)).collect()
     }

@@ -1,8 +1,8 @@
-//! The inner kernel: a tile of the result stays in registers while the whole depth passes by.
+//! The GEMM micro-kernel, which accumulates one output tile in registers over the whole depth.
 //!
-//! Rows of the left factor are read where they lie, each from its own offset, so that a convolution
-//! needs no matrix of patches: its rows are places of the window in the image. The right factor comes
-//! in panels (see `pack`), one contiguous run.
+//! The rows of the left operand are read in place, each from its own offset. A convolution therefore needs no
+//! im2col matrix, because its rows are window positions in the image. The right operand arrives as contiguous
+//! panels (see `pack`).
 
 #![allow(unsafe_code, reason = "a matrix kernel; `multiply` in `mod.rs` checks every bound")]
 
@@ -13,85 +13,87 @@ use crate::buffer::LINE;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-/// Steps along the depth by which the factors are prefetched, since they do not fit the nearest cache.
+/// Prefetch distance in depth steps. The operands do not fit in the L1 cache.
 const AHEAD: usize = 16;
-/// Steps between two advances of the rows' pointers. An advance at every step would be a quarter of all instructions,
-/// which shows where two threads share a core.
+/// Number of depth steps between pointer increments. Incrementing at every step would take a quarter of all
+/// instructions, which matters when two threads share a core.
 const UNROLLED: usize = 4;
-/// Fewest rows of a tile that is unrolled: smaller ones are rare, and would only take time to compile.
+/// Minimum number of rows in an unrolled tile. Smaller tiles are rare, so unrolling them would only add
+/// compile time.
 const UNROLLED_ROWS: usize = 5;
 
-/// Offsets of the rows of a tile's left factor.
+/// The row offsets of a tile's left operand.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Starts {
-    /// Multiples of this distance.
+    /// Rows at multiples of this stride.
     Every(usize),
-    /// A list of them.
+    /// Rows at the offsets in this list.
     At(*const usize),
 }
 
-/// One call of the kernel.
+/// The arguments of one micro-kernel call.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tile {
     /// First element of the left factor, before any offset.
     pub(super) left: *const f32,
-    /// Starts of its rows.
+    /// The row offsets of the left operand.
     pub(super) starts: Starts,
     /// Rows in use, at least 1.
     pub(super) rows: usize,
-    /// Distance of one step along the depth.
+    /// The left operand's stride along the depth.
     pub(super) column: usize,
-    /// Steps in a segment.
+    /// Number of depth steps in a segment.
     pub(super) run: usize,
     /// Offsets of the segments.
     pub(super) segments: *const usize,
     pub(super) count: usize,
     /// The panel of the right factor.
     pub(super) right: *const f32,
-    /// Distance of its rows, if it is not packed.
+    /// The panel's row stride, if it is not packed.
     pub(super) apart: Option<usize>,
-    /// The result, rows of `stride`.
+    /// The output, with row stride `stride`.
     pub(super) result: *mut f32,
     pub(super) stride: usize,
     /// Columns in use, at least 1 and at most two registers.
     pub(super) columns: usize,
-    /// Add to what lies at `base` instead of writing the product alone.
+    /// Whether to add the values at `base` to the product.
     pub(super) add: bool,
-    /// The result itself, or what stands in for it.
+    /// The values to add: the output itself, or a bias row.
     pub(super) base: *const f32,
-    /// Distance of its rows.
+    /// The row stride of `base`.
     pub(super) base_stride: usize,
 }
 
-/// A kernel for one kind of processor.
+/// The micro-kernels for one instruction set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel {
-    /// The instructions that it needs.
+    /// The name of the instruction set.
     pub(super) name: &'static str,
-    /// Columns of a narrow panel; a full one has twice as many.
+    /// Number of elements in a register. A narrow panel is one register wide, and a full panel two.
     pub(super) lanes: usize,
     /// Rows of a full tile.
     pub(super) rows: usize,
     /// Computes a tile.
     ///
-    /// Safety: every element that the tile names lies in borrowed memory, the result in exclusively
-    /// borrowed memory, and the processor has the kernel's instructions.
+    /// Safety: every element that the tile refers to must be in borrowed memory, and the output must be
+    /// borrowed exclusively. The CPU must support the kernel's instructions.
     pub(super) run: unsafe fn(&Tile),
-    /// Computes a strip of a product without its zeros.
+    /// Computes one strip of a sparse product.
     ///
-    /// Safety: each term has a coefficient and a strip that can be read, and the processor has the kernel's instructions.
+    /// Safety: each term's coefficient and strip must be readable, and the CPU must support the kernel's
+    /// instructions.
     pub(super) strip: unsafe fn(&mut Strip<'_>),
-    /// Transposes in registers, if there are instructions for it.
+    /// Transposes a square block in registers, if the instruction set supports it.
     pub(super) square: Option<Square>,
 }
 
 impl Kernel {
-    /// Width of a panel with so many columns in use.
+    /// Returns the width of a panel with `used` columns in use.
     pub(super) fn width(self, used: usize) -> usize {
         if used > self.lanes { 2 * self.lanes } else { self.lanes }
     }
 
-    /// The rows of each tile: as few tiles as can be, and as equal.
+    /// Splits `rows` into as few tiles as possible, of nearly equal size.
     pub(super) fn tiles(self, rows: Range<usize>) -> impl Iterator<Item = Range<usize>> + Clone {
         let count = rows.len().div_ceil(self.rows);
         let least = rows.len() / count.max(1);
@@ -143,7 +145,8 @@ pub(super) fn available() -> Vec<Kernel> {
     kernels
 }
 
-/// SAFETY: as `Kernel::run`, with at least `R` rows and more than `(N - 1) · LANES` columns.
+/// SAFETY: the contract of `Kernel::run` must hold, with at least `R` rows and more than `(N - 1) · LANES`
+/// columns.
 #[inline(always)]
 unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: bool, const PACKED: bool>(
     t: &Tile,
@@ -157,10 +160,11 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
         };
         let mut right = t.right;
         let apart = if PACKED { N * V::LANES } else { t.apart.unwrap_or_default() };
-        // Distance of the steps in a left factor without gaps between them.
+        // The depth stride of a contiguous left operand.
         let dense_column = if ADJACENT { R } else { 1 };
         let is_unrolled = N == 2 && R >= UNROLLED_ROWS && t.column == dense_column;
-        // Rows of a large result lie far apart and in no cache; they come while the sums are formed.
+        // The rows of a large output are far apart and not cached, so prefetch them while the sums are
+        // computed.
         for r in 0..R {
             for line in 0..(N * V::LANES).div_ceil(LINE) {
                 prefetch(t.result.wrapping_add(r * t.stride + line * LINE));
@@ -195,9 +199,9 @@ unsafe fn compute<V: Vector, const R: usize, const N: usize, const ADJACENT: boo
     }
 }
 
-/// Adds the terms of one step along the depth.
+/// Accumulates one depth step.
 ///
-/// SAFETY: as `compute`, with pointers to one of its steps.
+/// SAFETY: the contract of `compute` must hold, and the pointers must refer to one of its steps.
 #[inline(always)]
 unsafe fn step<V: Vector, const R: usize, const N: usize, const ADJACENT: bool, const PACKED: bool>(
     sums: &mut [[V; N]; R],
@@ -222,9 +226,9 @@ unsafe fn step<V: Vector, const R: usize, const N: usize, const ADJACENT: bool, 
     }
 }
 
-/// Writes the sums of a tile. Each loop is without a branch, so that the sums stay in their registers.
+/// Writes a tile's sums to the output. The loops have no branches, so that the sums stay in registers.
 ///
-/// SAFETY: as `compute`.
+/// SAFETY: the contract of `compute` must hold.
 #[inline(always)]
 #[allow(clippy::needless_range_loop, reason = "an iterator over the sums takes them to memory")]
 unsafe fn store<V: Vector, const R: usize, const N: usize>(t: &Tile, mut sums: [[V; N]; R]) {

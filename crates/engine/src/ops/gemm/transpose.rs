@@ -1,18 +1,20 @@
-//! Transposes a few runs of scalars, square by square in registers.
+//! Transposes a few matrix rows in registers, one square block at a time.
 
 #![allow(unsafe_code, reason = "a transposition in registers; `transpose` checks every bound")]
 
 use super::Matrix;
 use super::tile::Kernel;
 
-/// Writes the transpose of `count` runs of a register's scalars, `stride` apart, as rows of a register each,
-/// `width` apart, from the top down. Lanes beyond `count` repeat the last run.
+/// Transposes one square block. Reads `count` register-wide rows that are `stride` apart, and writes
+/// register-wide rows that are `width` apart, from top to bottom. Lanes beyond `count` repeat the last input
+/// row.
 ///
-/// Safety: the runs can be read, the rows be written, and the processor has the instructions.
+/// Safety: the input rows must be readable, the output rows writable, and the CPU must support the
+/// instructions.
 pub(super) type Square = unsafe fn(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize);
 
-/// Writes `depth` elements of each of the first `count` rows of `from`, at most a register's, as columns of `to`, whose
-/// rows are `width` apart. Up to a register's scalars of each row are overwritten.
+/// Transposes the first `count` rows and `depth` columns of `from` into `to`, whose rows are `width` apart.
+/// `count` must not exceed the register width. Up to a full register of each output row may be overwritten.
 ///
 /// # Panics
 /// Panics if a slice is too short.
@@ -31,7 +33,7 @@ pub(super) fn transpose(
         while done + lanes <= depth {
             let runs = &from.data[done..][..(count - 1) * from.row + lanes];
             let rows = &mut to[done * width..][..(lanes - 1) * width + lanes];
-            // SAFETY: both slices have the extent of a square, and the kernel suits this processor.
+            // SAFETY: both slices cover a whole block, and the CPU supports the kernel.
             unsafe { square(runs.as_ptr(), from.row, count, rows.as_mut_ptr(), width) }
             done += lanes;
         }
@@ -43,7 +45,7 @@ pub(super) fn transpose(
     }
 }
 
-/// `$value` for each index `$i`: array literals, which stay in registers.
+/// Builds an array literal from `$value` at each index `$i`. Unlike a loop, this stays in registers.
 #[cfg(target_arch = "x86_64")]
 macro_rules! each {
     ($i:ident, $value:expr, $($index:literal)*) => { [$({ const $i: usize = $index; $value }),*] };
@@ -57,7 +59,8 @@ macro_rules! sixteen {
     ($i:ident, $value:expr) => { each!($i, $value, 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15) };
 }
 
-/// A [`Square`] of 8. Loads bring the halves of registers to their places, so that no shuffle crosses them.
+/// An 8×8 [`Square`] transpose. The loads put each half-register in its final half, so no shuffle crosses the
+/// 128-bit lanes.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 pub(super) unsafe fn avx2(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize) {
@@ -84,7 +87,7 @@ pub(super) unsafe fn avx2(from: *const f32, stride: usize, count: usize, to: *mu
     }
 }
 
-/// A [`Square`] of 16.
+/// A 16×16 [`Square`] transpose.
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f")]
 pub(super) unsafe fn avx512(from: *const f32, stride: usize, count: usize, to: *mut f32, width: usize) {
@@ -93,7 +96,7 @@ pub(super) unsafe fn avx512(from: *const f32, stride: usize, count: usize, to: *
         _mm512_unpackhi_pd, _mm512_unpackhi_ps, _mm512_unpacklo_pd, _mm512_unpacklo_ps,
     };
     let run = |i: usize| i.min(count - 1).wrapping_mul(stride);
-    // SAFETY: the caller's contract; what a run that does not exist gives is never looked at.
+    // SAFETY: the caller's contract. The values loaded for rows beyond `count` are never used.
     let r = sixteen!(I, unsafe { _mm512_loadu_ps(from.wrapping_add(run(I))) });
     let t = sixteen!(I, {
         let a = r[I & !1];

@@ -1,13 +1,14 @@
-//! Prefetching of a few columns of a matrix, which no processor foresees: they are a line or two of each row.
+//! Software prefetching of a few columns of a matrix. Hardware prefetchers miss this pattern of one or two
+//! cache lines per row.
 //!
-//! A core stalls once too many lines are on their way to it. So callers ask for a few rows at a time, between pieces of
+//! A core stalls if too many prefetches are outstanding, so callers prefetch a few rows at a time between
 //! other work.
 
 use super::vector::prefetch;
 use crate::buffer::LINE;
 use std::ops::Range;
 
-/// Columns that will be needed soon. Only their addresses are used, so they may lie beyond their matrix.
+/// Matrix columns that will be needed soon. They are never dereferenced, so they may lie outside the matrix.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Upcoming {
     start: *const f32,
@@ -16,16 +17,17 @@ pub(crate) struct Upcoming {
 }
 
 impl Upcoming {
-    /// Names `width` columns of rows of `stride`, from the scalar at `start` on.
+    /// Selects `width` columns starting at element `start`, in a matrix with row stride `stride`.
     pub(crate) fn new(matrix: &[f32], start: usize, stride: usize, width: usize) -> Self {
         Self { start: matrix.as_ptr().wrapping_add(start), stride, width }
     }
 
-    /// Asks for some of the rows.
+    /// Prefetches the columns in the given `rows`.
     #[inline]
     pub(crate) fn prefetch(self, rows: Range<usize>) {
         for row in rows {
-            // From the right: the line in which a row begins may be shared with the columns that are in use.
+            // Start from the right, because a row's first cache line may already be loaded for the current
+            // columns.
             for column in (0..self.width).rev().step_by(LINE) {
                 prefetch(self.start.wrapping_add(row * self.stride + column));
             }

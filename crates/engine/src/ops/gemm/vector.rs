@@ -1,15 +1,17 @@
-//! Registers of f32 lanes: what the matrix kernel needs of AVX-512, of AVX2 with FMA, and of plain Rust.
+//! The SIMD operations that the matrix kernel needs, for AVX-512, AVX2 with FMA, and plain Rust.
 //!
-//! All of them multiply and add with one rounding where the processor can, lane by lane and in the
-//! same order, so that their results are the same bytes.
+//! All use fused multiply-add where the CPU has it, lane by lane and in the same order, so their results are
+//! bit-identical.
 
 #![allow(unsafe_code, reason = "loads and stores by pointer; the callers in `tile` have checked the bounds")]
 #![allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
 
-/// Safety of every method: the processor has the instructions of the type, and `n ≤ LANES` scalars (all
-/// of them without `n`) may be read or written at the pointer.
+/// A SIMD register of `f32` lanes.
+///
+/// Safety of every method: the CPU must support the type's instructions. The pointer must be valid for `n ≤
+/// LANES` elements, or for all lanes if the method has no `n`.
 pub(super) trait Vector: Copy {
-    /// Scalars in a register.
+    /// Number of elements in a register.
     const LANES: usize;
 
     unsafe fn splat(value: f32) -> Self;
@@ -22,18 +24,18 @@ pub(super) trait Vector: Copy {
     unsafe fn multiply_add(self, factor: Self, sum: Self) -> Self;
 }
 
-/// Asks for the line of the cache at an address, which need not be mapped.
+/// Prefetches the cache line at an address, which need not be mapped.
 #[inline(always)]
 #[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables, reason = "only x86-64 is asked"))]
 pub(super) fn prefetch(at: *const f32) {
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: a hint that reads nothing, of instructions that every x86-64 has.
+    // SAFETY: a prefetch is only a hint and does not dereference the pointer. Every x86-64 CPU supports it.
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(at.cast());
     }
 }
 
-/// Eight lanes that the compiler maps to what there is.
+/// Eight portable lanes, which the compiler vectorises for the target.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Plain([f32; 8]);
 
@@ -78,7 +80,7 @@ impl Vector for Plain {
 
     #[inline(always)]
     unsafe fn multiply_add(self, factor: Self, sum: Self) -> Self {
-        // Without the instruction a fused step would be a call per lane.
+        // Without hardware FMA, `mul_add` would be a function call per lane.
         const FUSED: bool = cfg!(any(target_feature = "fma", target_arch = "aarch64"));
         Self(std::array::from_fn(|i| {
             if FUSED { self.0[i].mul_add(factor.0[i], sum.0[i]) } else { self.0[i] * factor.0[i] + sum.0[i] }

@@ -1,17 +1,18 @@
-//! Convolution with 3×3 or 5×5 windows of stride 1 by fewer multiplications: Winograd's F(4×4, 3×3) and F(2×2, 5×5)
-//! (Lavin and Gray 2016, arXiv:1509.09308).
+//! Winograd convolution, F(4×4, 3×3) and F(2×2, 5×5), for stride 1 (Lavin and Gray 2016, arXiv:1509.09308).
 //!
-//! A tile of 4×4 or 2×2 results comes from one of 6×6 pixels. Pixels and filters are brought to 36 points, where
-//! the convolution is a product over channels at each point: 36 multiplications in the place of 144 or 100. The gradient
-//! of the filters is the transpose of that (products over tiles), that of the input a convolution again.
-//! Filters are transformed piece by piece where they are used: in the nearest caches that costs less than to
-//! keep all of them, which are up to four times as large as the weights.
+//! Each 6×6 input tile gives a 4×4 or 2×2 output tile. Inputs and filters are transformed to 36 points, and
+//! at each point the convolution is a product over channels. That takes 36 multiplications instead of 144
+//! or 100. The filter gradient is the transposed computation, with products over tiles. The input gradient is
+//! another convolution.
 //!
-//! This way is taken where channels and filters come in 32s and there are at least eight tiles, half full or
-//! more. Shapes alone decide, since its bytes are not those of the direct way; they are the same on every
-//! processor.
+//! Filters are transformed in pieces just before use. In cache, that is cheaper than storing all transformed
+//! filters, which are up to four times as large as the weights.
 //!
-//! Its error, relative to the largest value, stays below 5e-6; that of the direct way is 0.3e-6.
+//! This path is used if the channel and filter counts are multiples of 32 and there are at least eight tiles,
+//! half full or more. The choice depends only on shapes, because the results differ slightly from those of
+//! direct convolution. They are bit-identical on every CPU.
+//!
+//! The error relative to the largest value stays below 5e-6, compared with 0.3e-6 for direct convolution.
 
 mod tiles;
 mod transform;
@@ -22,21 +23,22 @@ use std::ops::Range;
 use tiles::{Field, Points};
 use transform::POINTS;
 
-/// Channels that one pass of the kernel takes. Part of the result's definition.
+/// Number of channels per kernel pass. Changing it changes the last bits of the results.
 const DEPTH: usize = 64;
-/// Tiles that are worked on at once: enough to be worth a transform of the filters, few enough for the
-/// nearer caches.
+/// Target number of tiles per group. It is large enough to amortise the filter transform, and small enough to
+/// stay in cache.
 const TILES: usize = 128;
-/// Channels and filters come in multiples of the widest panel.
+/// Channel and filter counts must be multiples of this, the widest panel.
 const CHANNELS: usize = 32;
-/// Fewer tiles are not worth a transform of the filters.
+/// Minimum number of tiles that justifies the filter transform.
 const FEWEST: usize = 8;
 
-/// Whether this way is the faster one: a matter of shapes alone.
+/// Returns whether Winograd is faster than direct convolution. The answer depends only on shapes.
 pub(super) fn pays(g: &Geometry) -> bool {
     let has_tiles = match g.window.side {
         3 => fills_tiles::<4>(g),
-        // By one image: DP-SGD computes these in batches, and a record's gradient must not depend on who else is drawn.
+        // Decide as if for a single image. DP-SGD batches these layers, and an example's gradient must not
+        // depend on which others are sampled.
         5 => fills_tiles::<2>(&Geometry { batch: 1, ..*g }),
         _ => false,
     };
@@ -46,19 +48,20 @@ pub(super) fn pays(g: &Geometry) -> bool {
         && g.filters.is_multiple_of(CHANNELS)
 }
 
-/// Tells whether there are enough tiles, half full or more.
+/// Returns whether there are enough tiles, and they are at least half full on average.
 fn fills_tiles<const RESULTS: usize>(g: &Geometry) -> bool {
     let tiles = Field::<RESULTS>::output(g).tiles;
     g.batch * tiles >= FEWEST && 2 * g.places() >= RESULTS * RESULTS * tiles
 }
 
-/// Images that are worked on at once, of so many tiles each.
+/// Returns the number of images processed per group, given the `tiles` per image.
 fn group(g: &Geometry, tiles: usize) -> usize {
     let rounds = g.batch.div_ceil(TILES.div_ceil(tiles)).max(1);
     g.batch.div_ceil(rounds).max(1)
 }
 
-/// Writes to `y` the convolution of images with filters `[side, side, c, f]`; calls `each` with parts of it.
+/// Convolves the images `x` with filters `[side, side, c, f]` into `y`. Calls `each` on every finished part
+/// of `y`.
 pub(super) fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], each: &dyn Fn(&mut [f32])) {
     match g.window.side {
         3 => convolve_tiles::<3, 4>(g, x, weight, y, each),
@@ -66,7 +69,7 @@ pub(super) fn convolve(g: &Geometry, x: &[f32], weight: &[f32], y: &mut [f32], e
     }
 }
 
-/// Adds to `dw` `[side, side, c, f]` the gradient from some images and the gradient of their results.
+/// Adds the filter gradient to `dw` `[side, side, c, f]`, given the images `x` and the output gradient `dy`.
 pub(super) fn weight_gradient(g: &Geometry, x: &[f32], dy: &[f32], dw: &mut [f32]) {
     match g.window.side {
         3 => add_tiles_gradient::<3, 4>(g, x, dy, dw),
@@ -101,8 +104,8 @@ fn convolve_tiles<const TAPS: usize, const RESULTS: usize>(
     }
 }
 
-/// Products of some channels of images with as many of filters at all points: the first ones replace, others
-/// are added to those of the channels before.
+/// Multiplies a range of the images' channels by the filters at every point. The first range overwrites `to`,
+/// and later ranges accumulate.
 fn multiply(images: &Points, channels: Range<usize>, filters: &Points, to: &mut Points, count: usize) {
     let width = images.width;
     let panels = channels.start / width..channels.end / width;

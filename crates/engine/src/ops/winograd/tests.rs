@@ -1,4 +1,4 @@
-//! Against plain loops in f64 and against the direct path, over odd shapes.
+//! Compares Winograd convolution with f64 reference loops and with direct convolution, over irregular shapes.
 
 use super::*;
 use crate::ops::conv::conv;
@@ -8,7 +8,7 @@ use crate::tape::Tape;
 use crate::tensor::Tensor;
 use proptest::strategy::Strategy;
 
-/// Largest error to the largest value, direct products being at 3e-7.
+/// Allowed error relative to the largest value. Direct convolution reaches 3e-7.
 const TOLERANCE: f64 = 5e-6;
 
 /// batch, height, width, channels, filters, padding
@@ -21,7 +21,7 @@ fn geometry(side: usize, [batch, height, width, channels, filters, padding]: Cas
     Geometry { window, batch, height, width, channels, filters, rows, columns }
 }
 
-/// Calls `f` with the places in image, filters and result of each product of a convolution.
+/// Calls `f` with the image, filter and output index of each multiplication in a convolution.
 fn products(g: &Geometry, mut f: impl FnMut([usize; 3])) {
     let (c, n, side) = (g.channels, g.filters, g.window.side);
     for place in 0..g.batch * g.rows * g.columns {
@@ -40,7 +40,7 @@ fn products(g: &Geometry, mut f: impl FnMut([usize; 3])) {
     }
 }
 
-/// Result, gradient of the images and gradient of the filters in f64, where `dy` is that of the result.
+/// Computes the output, input gradient and filter gradient in f64, given the output gradient `dy`.
 fn plain(g: &Geometry, x: &[f32], weight: &[f32], dy: &[f32]) -> [Vec<f64>; 3] {
     let (mut y, mut dx, mut dw) = (vec![0.0; dy.len()], vec![0.0; x.len()], vec![0.0; weight.len()]);
     products(g, |[i, j, k]| {
@@ -62,7 +62,7 @@ fn check(side: usize, case: Case) {
     convolve(&g, &x, &weight, &mut y, &|part| part.iter_mut().for_each(|v| *v += 1.0));
     let want: Vec<f64> = want.iter().map(|v| v + 1.0).collect();
     assert_close(&y, &want, TOLERANCE);
-    // Gradients are added to what is there.
+    // The gradient must accumulate onto the existing values.
     let mut dw = vec![0.5; weight.len()];
     weight_gradient(&g, &x, &dy, &mut dw);
     let slope: Vec<f64> = slope.iter().map(|v| v + 0.5).collect();
@@ -78,7 +78,7 @@ fn odd_shapes_match_plain_loops() {
         [1, 4, 4, 96, 32, 1],
         [3, 5, 7, 32, 32, 1],
         [1, 9, 2, 32, 32, 2],
-        // Depth in several passes, images in several groups.
+        // These cases need several depth passes and several image groups.
         [2, 6, 6, 160, 32, 1],
         [5, 32, 33, 32, 32, 1],
     ] {
@@ -94,7 +94,7 @@ fn odd_shapes_match_plain_loops() {
     });
 }
 
-/// The whole operation with bias and rectifier, its gradients, and that it goes this way.
+/// Checks the whole operation with bias and ReLU, its gradients, and that it takes the Winograd path.
 #[test]
 fn the_operation_and_its_gradients_match_plain_loops() {
     for (side, case, relu) in [
@@ -133,7 +133,7 @@ fn the_operation_and_its_gradients_match_plain_loops() {
     }
 }
 
-/// A convolution of one image has the same bytes in any batch that goes this way.
+/// An image's result is bit-identical in every batch that takes the Winograd path.
 #[test]
 fn images_do_not_touch_each_other() {
     let [b, h, w, c, f, padding] = [7, 13, 10, 32, 32, 1];

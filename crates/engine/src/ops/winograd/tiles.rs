@@ -1,7 +1,7 @@
-//! Brings images, filters and gradients to the points of the transform and back.
+//! Converts images, filters and gradients to and from the Winograd domain.
 //!
-//! At the points everything lies as the matrix kernel reads it: in panels of some channels, for each point
-//! a matrix with a row for each tile of an image or for each channel of a filter.
+//! Transformed data is laid out as the matrix kernel reads it, in panels of channels. Each panel has one
+//! matrix per point, with one row per image tile or per filter channel.
 
 use super::transform::{self, LANES, Lanes, POINTS, SIDE, both, lanes};
 use crate::buffer::Buffer;
@@ -10,39 +10,41 @@ use crate::ops::patches::Geometry;
 use simd::vectorised;
 use std::ops::Range;
 
-/// A row or column outside the image: no slice reaches it, whatever is added.
+/// Marker offset for a row or column outside the image. It stays out of bounds when other offsets are added
+/// to it.
 const OUTSIDE: usize = usize::MAX / 4;
 static ZEROS: Lanes = [0.0; LANES];
 
-/// Matrices at all points, in panels.
+/// Transformed data: one matrix per panel and transform point.
 pub(super) struct Points {
     pub(super) values: Buffer,
     /// Columns of a matrix.
     pub(super) width: usize,
-    /// Distance of two points' matrices: an odd number of cache lines, so that the same place of all of them
-    /// does not fall into one set of a cache.
+    /// Distance between the matrices of consecutive points. It is an odd number of cache lines, so that
+    /// corresponding elements map to different cache sets.
     pub(super) stride: usize,
 }
 
 impl Points {
-    /// Takes memory with any values in it.
+    /// Allocates the matrices with unspecified contents.
     pub(super) fn any(panels: usize, rows: usize) -> Self {
         let width = panel_width();
         let stride = (rows * width).next_multiple_of(2 * LANES) + LANES;
         Self { values: Buffer::any(panels * POINTS * stride), width, stride }
     }
 
-    /// Start of a matrix.
+    /// Returns the offset of the matrix for a panel and point.
     pub(super) fn at(&self, panel: usize, point: usize) -> usize {
         (panel * POINTS + point) * self.stride
     }
 
-    /// Distances of the points.
+    /// Returns each point's offset within a panel.
     fn steps(&self) -> [usize; POINTS] {
         std::array::from_fn(|point| point * self.stride)
     }
 
-    /// Filters `[TAPS, TAPS, c, f]`: rows are some channels, columns the filters from `first` on.
+    /// Transforms part of the filters `[TAPS, TAPS, c, f]`. The rows are `channels`, and the columns are the
+    /// filters from `first` on.
     pub(super) fn set_filters<const TAPS: usize>(
         &mut self,
         g: &Geometry,
@@ -52,8 +54,8 @@ impl Points {
     ) {
         let width = self.width;
         let steps = self.steps();
-        // Copied to one place first: rows of filters lie pages apart, too far to be fetched in time one by
-        // one.
+        // Copy the rows together first, because they are pages apart and could not be prefetched in time one
+        // by one.
         let part = channels.len() * width;
         let mut near = Buffer::any(TAPS * TAPS * part);
         for (tap, near) in near.chunks_exact_mut(part).enumerate() {
@@ -81,8 +83,8 @@ impl Points {
         );
     }
 
-    /// Adds to `dw` `[TAPS, TAPS, c, f]` what comes of products with a row for each channel from `channel` on and a
-    /// column for each filter from `first` on.
+    /// Inverse-transforms the products and adds them to `dw` `[TAPS, TAPS, c, f]`. Their rows are the
+    /// channels from `channel` on, and their columns the filters from `first` on.
     pub(super) fn add_taps<const TAPS: usize>(
         &self,
         g: &Geometry,
@@ -122,7 +124,7 @@ impl Points {
     }
 }
 
-/// Offsets of the taps, by row and column, where each has `part` scalars.
+/// Returns the offset of each tap by row and column, given `part` elements per tap.
 fn offsets_of_taps<const TAPS: usize>(part: usize) -> [[usize; TAPS]; TAPS] {
     std::array::from_fn(|i| std::array::from_fn(|j| (i * TAPS + j) * part))
 }
@@ -134,34 +136,34 @@ fn put(to: &mut [f32], y: Lanes) {
     }
 }
 
-/// Images whose tiles, of `RESULTS` squared results each, are read or written.
+/// The tiling of a convolution's input or output images, with `RESULTS` × `RESULTS` outputs per tile.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Field<const RESULTS: usize> {
     height: usize,
     width: usize,
     channels: usize,
     padding: usize,
-    /// Tiles of a row.
+    /// Number of tiles per row.
     across: usize,
-    /// Tiles of an image.
+    /// Number of tiles per image.
     pub(super) tiles: usize,
 }
 
 impl<const RESULTS: usize> Field<RESULTS> {
-    /// Images that a convolution reads.
+    /// Returns the tiling of a convolution's input.
     pub(super) fn input(g: &Geometry) -> Self {
         let Geometry { height, width, channels, .. } = *g;
         Self { height, width, channels, padding: g.window.padding, ..Self::output(g) }
     }
 
-    /// Images that a convolution writes.
+    /// Returns the tiling of a convolution's output.
     pub(super) fn output(g: &Geometry) -> Self {
         let across = g.columns.div_ceil(RESULTS);
         let tiles = across * g.rows.div_ceil(RESULTS);
         Self { height: g.rows, width: g.columns, channels: g.filters, padding: 0, across, tiles }
     }
 
-    /// Scalars of an image.
+    /// Returns the number of elements in an image.
     pub(super) fn scalars(&self) -> usize {
         self.height * self.width * self.channels
     }
@@ -181,7 +183,7 @@ impl<const RESULTS: usize> Field<RESULTS> {
         )
     }
 
-    /// All tiles of images at the points.
+    /// Transforms all tiles of `images`.
     pub(super) fn read<const N: usize>(
         &self,
         images: &[f32],
@@ -217,7 +219,7 @@ impl<const RESULTS: usize> Field<RESULTS> {
         points
     }
 
-    /// Writes the channels from `first` on to all tiles of images.
+    /// Inverse-transforms `products` into all tiles of `images`, for the channels from `first` on.
     pub(super) fn write(&self, products: &Points, images: &mut [f32], first: usize) {
         let count = images.len() / self.scalars() * self.tiles;
         let width = products.width;

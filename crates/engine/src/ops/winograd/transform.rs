@@ -1,20 +1,22 @@
-//! The transforms of F(4×4, 3×3) and F(2×2, 5×5): small matrices applied to both sides of a square.
+//! The Winograd transforms of F(4×4, 3×3) and F(2×2, 5×5), which multiply a square tile by a small matrix on
+//! both sides.
 //!
-//! Results and taps are the coefficients of two polynomials whose product has six, found from its values at
-//! 0, ±√½, ±√2 and ∞. With these points the largest error is a third of that of the usual 0, ±1, ±2, ∞.
-//! Sixteen channels are transformed at a time; nothing is fused, so that bytes do not depend on the
-//! processor.
+//! The outputs and taps are the coefficients of two polynomials whose product has six coefficients. That
+//! product is interpolated from its values at 0, ±√½, ±√2 and ∞. These points give a third of the maximum
+//! error of the usual 0, ±1, ±2, ∞.
+//!
+//! Sixteen channels are transformed at a time. No multiply-add is fused, so results do not depend on the CPU.
 
 use std::f32::consts::{FRAC_1_SQRT_2, SQRT_2};
 
 /// Channels that are transformed at once.
 pub(super) const LANES: usize = 16;
-/// Side of a tile of the image, and of the square of points: results and taps together, less one.
+/// Side length of an input tile and of the grid of points. It equals outputs + taps − 1.
 pub(super) const SIDE: usize = 6;
-/// Products that take the place of those of all results with all taps.
+/// Number of transform points, which is the number of multiplications per tile.
 pub(super) const POINTS: usize = SIDE * SIDE;
 
-/// The values of some channels at one place.
+/// The values of `LANES` channels at one position.
 pub(super) type Lanes = [f32; LANES];
 
 /// The points a and b, with a² = ½ and b² = 2.
@@ -22,11 +24,12 @@ const A: f32 = FRAC_1_SQRT_2;
 const B: f32 = SQRT_2;
 /// Powers of a and of b, from 0 on.
 const POWERS: [(f32, f32); SIDE - 1] = [(1.0, 1.0), (A, B), (0.5, 2.0), (0.5 * A, 2.0 * B), (0.25, 4.0)];
-/// 1 / (2a²(a² − b²)) and 1 / (2b²(b² − a²)): interpolation divides by them, and the filters take that on.
+/// The interpolation factors 1 / (2a²(a² − b²)) and 1 / (2b²(b² − a²)), which are folded into the filter
+/// transform.
 const OF_A: f32 = -2.0 / 3.0;
 const OF_B: f32 = 1.0 / 6.0;
 
-/// Bᵀ, for a row of the image.
+/// Applies the input transform Bᵀ to a row of an image tile.
 #[inline(always)]
 pub(super) fn image([d0, d1, d2, d3, d4, d5]: [f32; SIDE]) -> [f32; SIDE] {
     let even_a = d4 - 2.0 * d2;
@@ -37,7 +40,7 @@ pub(super) fn image([d0, d1, d2, d3, d4, d5]: [f32; SIDE]) -> [f32; SIDE] {
     [ends[0], even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, ends[1]]
 }
 
-/// A, for a row of the gradient of the results: the values of a polynomial at the points.
+/// Applies A to a row of the output gradient, which evaluates it as a polynomial at the points.
 #[inline(always)]
 pub(super) fn slopes<const N: usize>(coefficients: [f32; N]) -> [f32; SIDE] {
     // Even and odd terms.
@@ -52,7 +55,7 @@ pub(super) fn slopes<const N: usize>(coefficients: [f32; N]) -> [f32; SIDE] {
     [coefficients[0], even_a + odd_a, even_a - odd_a, even_b + odd_b, even_b - odd_b, coefficients[N - 1]]
 }
 
-/// Aᵀ, from products to a row of results.
+/// Applies the output transform Aᵀ to a row of products.
 #[inline(always)]
 pub(super) fn results<const N: usize>([m0, m1, m2, m3, m4, m5]: [f32; SIDE]) -> [f32; N] {
     let at_a = [m1 + m2, m1 - m2];
@@ -66,13 +69,13 @@ pub(super) fn results<const N: usize>([m0, m1, m2, m3, m4, m5]: [f32; SIDE]) -> 
     row
 }
 
-/// G, for a row of a filter.
+/// Applies the filter transform G to a row of a filter.
 #[inline(always)]
 pub(super) fn filter<const N: usize>(taps: [f32; N]) -> [f32; SIDE] {
     divided(slopes(taps))
 }
 
-/// Gᵀ, from products to a row of the gradient of a filter.
+/// Applies Gᵀ to a row of products, giving a row of the filter gradient.
 #[inline(always)]
 pub(super) fn taps<const N: usize>(products: [f32; SIDE]) -> [f32; N] {
     results(divided(products))
@@ -83,7 +86,7 @@ fn divided([v0, v1, v2, v3, v4, v5]: [f32; SIDE]) -> [f32; SIDE] {
     [v0, OF_A * v1, OF_A * v2, OF_B * v3, OF_B * v4, v5]
 }
 
-/// The channels that come first in `from`.
+/// Loads the first `LANES` values of `from`.
 #[inline(always)]
 pub(super) fn lanes(from: &[f32]) -> Lanes {
     let mut lanes = [0.0; LANES];
@@ -93,7 +96,7 @@ pub(super) fn lanes(from: &[f32]) -> Lanes {
     lanes
 }
 
-/// `f` of as many numbers as there are places, for each channel.
+/// Applies the one-dimensional transform `f` to each channel separately.
 #[inline(always)]
 fn each<const N: usize, const M: usize>(x: &[Lanes; N], f: impl Fn([f32; N]) -> [f32; M]) -> [Lanes; M] {
     let mut y = [[0.0; LANES]; M];
@@ -110,9 +113,10 @@ fn each<const N: usize, const M: usize>(x: &[Lanes; N], f: impl Fn([f32; N]) -> 
     y
 }
 
-/// Applies `f` to the columns of a square, then to the rows of what comes out: from what `load` gives for
-/// row and column to `store`.
-// Plain loops: what `std::array::from_fn` calls is not always inlined, and then has no wide vectors.
+/// Applies `f` to the columns and then the rows of a square tile. `load` and `store` access the tile by row
+/// and column.
+// Use plain loops, because the closure of `std::array::from_fn` is not always inlined and would then lose
+// wide SIMD.
 #[inline(always)]
 pub(super) fn both<const N: usize, const M: usize>(
     load: impl Fn(usize, usize) -> Lanes,
