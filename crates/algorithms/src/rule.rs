@@ -134,6 +134,14 @@ pub(crate) fn make_base<S: Scalar>(
         .map_err(|error| ParamError::Key { rule: wrapper, detail: format!("`base`: {error}") })
 }
 
+/// Returns the default parameters of a wrapper: those of the algorithm `base`, extended by the wrapper's `config`.
+pub(crate) fn wrapper_defaults(base: &str, config: &impl Serialize) -> Params {
+    let base = RULES.iter().find(|rule| rule.name == base);
+    let mut params = base.map_or_else(Params::new, |rule| (rule.defaults)());
+    params.extend(params_of(config));
+    params
+}
+
 /// The rule's own configuration struct from the run file's keys; unknown keys are errors.
 pub fn parse<C: DeserializeOwned>(rule: &'static str, params: &Params) -> Result<C, ParamError> {
     serde_json::from_value(serde_json::Value::Object(params.clone()))

@@ -1,6 +1,9 @@
 //! Train, then average with the neighbours: what most algorithms over undirected graphs do.
 
-use super::{Local, Matrix, Round, Rule, RuleError, doubly_stochastic, local::Ends, plus};
+use super::{
+    Local, Matrix, NoKeys, Params, Round, Rule, RuleError, RuleParamError, doubly_stochastic, local::Ends,
+    parse, plus,
+};
 use crate::kernel::mix_repeatedly;
 
 /// `x ← W^Q y(x)`, with `y` the end of the local steps; or, combining while adapting, `x ← W x + y(x) − x`.
@@ -24,6 +27,12 @@ impl Average {
     #[must_use]
     pub fn while_training(self) -> Self {
         Self { while_training: true, ..self }
+    }
+
+    /// Builds the algorithm with one gossip step per round. It has no parameters, so `params` must be empty.
+    pub(crate) fn build(params: &Params, local: Local) -> Result<Box<dyn Rule>, RuleParamError> {
+        let NoKeys {} = parse(params)?;
+        Ok(Box::new(Self::new(local, 1)))
     }
 }
 

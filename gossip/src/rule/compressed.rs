@@ -1,6 +1,8 @@
 //! Compressed gossip: everybody keeps the same public copies, and only compressed differences travel.
 
-use super::{Local, Matrix, Round, Rule, RuleError, doubly_stochastic, local::Ends, plus};
+use super::{
+    Local, Matrix, Round, Rule, RuleError, RuleParamError, doubly_stochastic, local::Ends, plus, refuse,
+};
 use crate::{kernel::mix, machine::Method};
 use serde_json::Value;
 
@@ -20,6 +22,18 @@ impl Compressed {
     /// The rule with consensus step γ; `compressor` is passed on as it is.
     pub fn new(local: Local, gamma: f64, compressor: Value) -> Self {
         Self { local, gamma, compressor, x: Matrix::new(), copies: Matrix::new(), ends: Ends::default() }
+    }
+
+    /// Validates the consensus step γ and builds the algorithm.
+    pub(crate) fn build(
+        local: Local,
+        gamma: f64,
+        compressor: Value,
+    ) -> Result<Box<dyn Rule>, RuleParamError> {
+        if !(gamma > 0.0 && gamma <= 1.0) {
+            return Err(refuse("gamma", gamma, "above 0 and at most 1"));
+        }
+        Ok(Box::new(Self::new(local, gamma, compressor)))
     }
 }
 

@@ -1,6 +1,8 @@
 //! Train, then push shares of numerator and mass: what algorithms over directed graphs do.
 
-use super::{Local, Matrix, Round, Rule, RuleError, local::Ends, plus};
+use super::{
+    Local, Matrix, NoKeys, Params, Round, Rule, RuleError, RuleParamError, local::Ends, parse, plus,
+};
 use crate::{kernel::PushSum, machine::Barrier};
 use std::collections::VecDeque;
 
@@ -31,6 +33,12 @@ impl Push {
     /// Mass of nodes and links: the number of nodes, always.
     pub fn total(&self) -> f64 {
         self.under_way.iter().flat_map(|shares| &shares.w).chain(&self.state.w).sum()
+    }
+
+    /// Builds push-sum without overlap. It has no parameters, so `params` must be empty.
+    pub(crate) fn build(params: &Params, local: Local) -> Result<Box<dyn Rule>, RuleParamError> {
+        let NoKeys {} = parse(params)?;
+        Ok(Box::new(Self::new(local)))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Average, Local, NoKeys, Row, params_of, parse},
+    rule::{Average, Local, NoKeys, Row, params_of},
 };
 
 /// The registry's row.
@@ -12,10 +12,7 @@ pub const ROW: Row = Row {
     citation: "Sun, Li and Wang, TPAMI 2022, arXiv:2104.11981",
     mode: Mode::Symmetric,
     local: LOCAL,
-    make: |params, local| {
-        let NoKeys {} = parse(params)?;
-        Ok(Box::new(Average::new(local, 1)))
-    },
+    make: Average::build,
     defaults: || params_of(&NoKeys {}),
 };
 

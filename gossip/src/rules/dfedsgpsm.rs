@@ -2,7 +2,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, NoKeys, Push, Row, params_of, parse},
+    rule::{Local, NoKeys, Push, Row, params_of},
 };
 
 /// The registry's row.
@@ -11,10 +11,7 @@ pub const ROW: Row = Row {
     citation: "Li et al. 2023, arXiv:2310.05093",
     mode: Mode::Push,
     local: LOCAL,
-    make: |params, local| {
-        let NoKeys {} = parse(params)?;
-        Ok(Box::new(Push::new(local)))
-    },
+    make: Push::build,
     defaults: || params_of(&NoKeys {}),
 };
 

@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Compressed, Local, Row, params_of, parse, refuse},
+    rule::{Compressed, Local, Row, params_of, parse},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -15,11 +15,8 @@ pub const ROW: Row = Row {
     mode: Mode::Symmetric,
     local: LOCAL,
     make: |params, local| {
-        let config: Config = parse(params)?;
-        if !(config.gamma > 0.0 && config.gamma <= 1.0) {
-            return Err(refuse("gamma", config.gamma, "above 0 and at most 1"));
-        }
-        Ok(Box::new(Compressed::new(local, config.gamma, config.compressor)))
+        let Config { gamma, compressor } = parse(params)?;
+        Compressed::build(local, gamma, compressor)
     },
     defaults: || params_of(&Config::default()),
 };

@@ -3,7 +3,7 @@
 
 use crate::{
     report::Mode,
-    rule::{Local, NoKeys, Push, Row, params_of, parse},
+    rule::{Local, NoKeys, Push, Row, params_of},
 };
 
 /// The registry's row.
@@ -12,10 +12,7 @@ pub const ROW: Row = Row {
     citation: "Assran et al., ICML 2019, arXiv:1811.10792",
     mode: Mode::Push,
     local: LOCAL,
-    make: |params, local| {
-        let NoKeys {} = parse(params)?;
-        Ok(Box::new(Push::new(local)))
-    },
+    make: Push::build,
     defaults: || params_of(&NoKeys {}),
 };
 

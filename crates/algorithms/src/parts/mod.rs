@@ -9,3 +9,4 @@ pub(crate) mod low_rank;
 pub(crate) mod mean;
 pub(crate) mod moments;
 pub(crate) mod momentum;
+pub(crate) mod variant;

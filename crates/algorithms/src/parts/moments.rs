@@ -2,8 +2,12 @@
 //! change is a pseudo-gradient. `m ← β₁ m + (1−β₁) Δ̄`, a second moment `v` by the rule, and
 //! `w ← w + η_g m / (√v + τ)`, without bias correction.
 
-use super::mean::{DELTA, server_vector};
-use crate::{MODEL, ParamError, Scalar, Vectors, rule};
+use super::mean::{DELTA, delta_fold, server_vector};
+use crate::{
+    Algorithm, MODEL, ParamError, RoundFacts, Scalar, Vectors,
+    fold::{Fold, Weighting},
+    rule,
+};
 use serde::{Deserialize, Serialize};
 
 /// The names of m and v.
@@ -64,5 +68,40 @@ pub(crate) fn apply<S: Scalar>(
     let v = server[SECOND].clone();
     for ((w, m), v) in server_vector(server, MODEL).iter_mut().zip(first.iter()).zip(v.iter()) {
         *w += server_lr * *m / (v.sqrt() + tau);
+    }
+}
+
+/// The algorithm that FedAdam, FedYogi and FedAdagrad share. They differ only in `second_moment`.
+pub(crate) struct AdaptiveServer<F> {
+    pub(crate) server_lr: f64,
+    pub(crate) beta1: f64,
+    pub(crate) tau: f64,
+    pub(crate) form: Form,
+    pub(crate) weighting: Weighting,
+    /// Computes the new v from `(v, Δ̄²)`, element by element.
+    pub(crate) second_moment: F,
+}
+
+impl<F> std::fmt::Debug for AdaptiveServer<F> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("AdaptiveServer").finish_non_exhaustive()
+    }
+}
+
+impl<S: Scalar, F: Fn(S, S) -> S + Send + Sync> Algorithm<S> for AdaptiveServer<F> {
+    fn server_vectors(&self) -> &'static [&'static str] {
+        MOMENTS
+    }
+
+    fn initial(&self, name: &str) -> S {
+        self.form.initial(name, self.tau)
+    }
+
+    fn folds(&self) -> Vec<Fold> {
+        vec![delta_fold(self.weighting)]
+    }
+
+    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+        apply(server, mean, [self.server_lr, self.beta1, self.tau], &self.second_moment);
     }
 }

@@ -5,18 +5,13 @@
 //! λ_i (d), which must survive restarts. Server state: w, Λ (2d). Two gradients a step. With `rho = 0`
 //! it is A-FedPD, exactly.
 
+use super::afedpd::AFedPd;
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::{Fold, Weighting},
-    local::{LocalPlan, Probe},
-    parts::{
-        aligned::{self, DUAL, THEN},
-        mean::delta_fold,
-    },
+    Algorithm, ParamError, Rule, Scalar,
+    parts::variant::{Perturbation, Variant},
     rule::{Settings, non_negative, positive},
 };
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// The registry's row.
 pub const RULE: Rule =
@@ -47,46 +42,12 @@ impl Settings for AFedPdSam {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for AFedPdSam {
-    fn server_vectors(&self) -> &'static [&'static str] {
-        &[DUAL]
+impl Variant for AFedPdSam {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        AFedPd { prox: self.prox }
     }
 
-    fn down(&self) -> &'static [&'static str] {
-        &[DUAL]
-    }
-
-    fn recalled(&self) -> &'static [(&'static str, &'static str)] {
-        &[(DUAL, THEN)]
-    }
-
-    fn has_client_state(&self) -> bool {
-        true
-    }
-
-    fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(Weighting::Uniform)]
-    }
-
-    fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let shift = Some(Arc::new(aligned::dual(down, state)));
-        LocalPlan {
-            shift,
-            prox: S::of(self.prox),
-            probe: Probe::ascent(S::of(self.rho)),
-            ..LocalPlan::default()
-        }
-    }
-
-    fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
-        aligned::finish(run, aligned::dual(down, state), self.prox)
-    }
-
-    fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        aligned::realign(next, error, self.prox);
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
-        aligned::apply(server, mean, self.prox);
+    fn perturbation(&self) -> Option<Perturbation> {
+        Some(Perturbation::Gradient { rho: self.rho })
     }
 }

@@ -17,10 +17,8 @@ use crate::{
     axpy,
     fold::Fold,
     local::LocalPlan,
-    params_of,
     personal::{Effort, PERSONAL, PersonalPlan},
-    rule::{in_range, make_base, non_negative, parse, positive},
-    rules::RULES,
+    rule::{in_range, make_base, non_negative, parse, positive, wrapper_defaults},
     scale,
 };
 use serde::{Deserialize, Serialize};
@@ -68,10 +66,7 @@ impl Default for Config {
 
 fn defaults() -> Params {
     let config = Config::default();
-    let base = RULES.iter().find(|rule| rule.name == config.base);
-    let mut params = base.map_or_else(Params::new, |rule| (rule.defaults)());
-    params.extend(params_of(&config));
-    params
+    wrapper_defaults(&config.base, &config)
 }
 
 fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError> {

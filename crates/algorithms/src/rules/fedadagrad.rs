@@ -5,11 +5,11 @@
 //! Traffic: d down, d up. Client state: none. Server state: w, m, v (3d).
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::{Fold, Weighting},
+    Algorithm, ParamError, Rule, Scalar,
+    fold::Weighting,
     parts::{
-        mean::delta_fold,
-        moments::{self, Form, MOMENTS},
+        moments::{self, AdaptiveServer, Form},
+        variant::Variant,
     },
     rule::Settings,
 };
@@ -49,20 +49,10 @@ impl Settings for FedAdagrad {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for FedAdagrad {
-    fn server_vectors(&self) -> &'static [&'static str] {
-        MOMENTS
-    }
-
-    fn initial(&self, name: &str) -> S {
-        self.form.initial(name, self.tau)
-    }
-
-    fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(self.weighting)]
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
-        moments::apply(server, mean, [self.server_lr, self.beta1, self.tau], |v, d2| v + d2);
+impl Variant for FedAdagrad {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        let Self { server_lr, beta1, tau, form, weighting, .. } = *self;
+        let second_moment = |v: S, d2: S| v + d2;
+        AdaptiveServer { server_lr, beta1, tau, form, weighting, second_moment }
     }
 }

@@ -6,11 +6,11 @@
 //! is `form = "fl-simulator"`, `tau = 0.01`.
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::{Fold, Weighting},
+    Algorithm, ParamError, Rule, Scalar,
+    fold::Weighting,
     parts::{
-        mean::delta_fold,
-        moments::{self, Form, MOMENTS},
+        moments::{self, AdaptiveServer, Form},
+        variant::Variant,
     },
     rule::Settings,
 };
@@ -59,23 +59,11 @@ impl Settings for FedAdam {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for FedAdam {
-    fn server_vectors(&self) -> &'static [&'static str] {
-        MOMENTS
-    }
-
-    fn initial(&self, name: &str) -> S {
-        self.form.initial(name, self.tau)
-    }
-
-    fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(self.weighting)]
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+impl Variant for FedAdam {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        let Self { server_lr, beta1, tau, form, weighting, .. } = *self;
         let beta2 = S::of(self.beta2);
-        moments::apply(server, mean, [self.server_lr, self.beta1, self.tau], |v, d2| {
-            beta2 * v + (S::ONE - beta2) * d2
-        });
+        let second_moment = move |v: S, d2: S| beta2 * v + (S::ONE - beta2) * d2;
+        AdaptiveServer { server_lr, beta1, tau, form, weighting, second_moment }
     }
 }

@@ -5,11 +5,10 @@
 //! Traffic: 2d down, d up. Client state: c_i (d), which must survive restarts. Server state: w, c (2d).
 //! Two gradients a step. With `rho = 0` it is SCAFFOLD, exactly.
 
+use super::scaffold::Scaffold;
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::Fold,
-    local::{LocalPlan, Probe},
-    parts::control::{self, CONTROL},
+    Algorithm, ParamError, Rule, Scalar,
+    parts::variant::{Perturbation, Variant},
     rule::{Settings, non_negative},
 };
 use serde::{Deserialize, Serialize};
@@ -45,42 +44,12 @@ impl Settings for FedGamma {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for FedGamma {
-    fn server_vectors(&self) -> &'static [&'static str] {
-        &[CONTROL]
+impl Variant for FedGamma {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        Scaffold { server_lr: self.server_lr }
     }
 
-    fn down(&self) -> &'static [&'static str] {
-        &[CONTROL]
-    }
-
-    fn has_client_state(&self) -> bool {
-        true
-    }
-
-    fn mirrored(&self) -> &'static [&'static str] {
-        &[CONTROL]
-    }
-
-    fn folds(&self) -> Vec<Fold> {
-        control::folds()
-    }
-
-    fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let probe = Probe::ascent(S::of(self.rho));
-        LocalPlan { shift: Some(control::shift(down, state)), probe, ..LocalPlan::default() }
-    }
-
-    fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
-        control::finish(run, down, state)
-    }
-
-    fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, run: (u32, S)) {
-        let (steps, lr) = run;
-        control::realign(next, error, steps, lr);
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        control::apply(server, mean, facts, self.server_lr);
+    fn perturbation(&self) -> Option<Perturbation> {
+        Some(Perturbation::Gradient { rho: self.rho })
     }
 }

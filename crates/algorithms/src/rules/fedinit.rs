@@ -17,10 +17,8 @@ use crate::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Rule, Scalar, Vectors, axpy,
     fold::{Fold, Scale, Weighting},
     local::LocalPlan,
-    params_of,
     parts::mean::{DELTA, move_model},
-    rule::{make_base, non_negative, parse},
-    rules::RULES,
+    rule::{make_base, non_negative, parse, wrapper_defaults},
     scale,
 };
 use serde::{Deserialize, Serialize};
@@ -72,10 +70,7 @@ impl Default for Config {
 
 fn defaults() -> Params {
     let config = Config::default();
-    let base = RULES.iter().find(|rule| rule.name == config.base);
-    let mut params = base.map_or_else(Params::new, |rule| (rule.defaults)());
-    params.extend(params_of(&config));
-    params
+    wrapper_defaults(&config.base, &config)
 }
 
 fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError> {

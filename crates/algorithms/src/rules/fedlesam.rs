@@ -6,14 +6,11 @@
 //! Traffic: d down, d up. Client state: the model received last (d); without it a round has no
 //! perturbation, which is harmless. Server state: w. With `rho = 0` it is FedAvg, exactly.
 
+use super::fedavg::FedAvg;
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::{Fold, Weighting},
-    local::LocalPlan,
-    parts::{
-        estimated,
-        mean::{DELTA, delta_fold, move_model, upload_delta},
-    },
+    Algorithm, ParamError, Rule, Scalar,
+    fold::Weighting,
+    parts::variant::{Perturbation, Variant},
     rule::{Settings, non_negative},
 };
 use serde::{Deserialize, Serialize};
@@ -48,24 +45,12 @@ impl Settings for FedLesam {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for FedLesam {
-    fn has_client_state(&self) -> bool {
-        true
+impl Variant for FedLesam {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        FedAvg { weighting: self.weighting, server_lr: self.server_lr }
     }
 
-    fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(self.weighting)]
-    }
-
-    fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        LocalPlan { probe: estimated::probe(down, state, self.rho), ..LocalPlan::default() }
-    }
-
-    fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, _state: &Vectors<S>) -> Finished<S> {
-        estimated::keep(upload_delta(run), down)
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
-        move_model(server, S::of(self.server_lr), &mean[DELTA]);
+    fn perturbation(&self) -> Option<Perturbation> {
+        Some(Perturbation::Estimated { rho: self.rho })
     }
 }

@@ -8,14 +8,12 @@
 //! Traffic: d down, d up. Client state: the model received last and h_i (2d); h_i must survive restarts.
 //! Server state: w, H (2d). With `rho = 0` it is FedDyn, exactly.
 
+use super::feddyn::FedDyn;
 use crate::{
-    Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::{Fold, Weighting},
-    local::LocalPlan,
+    Algorithm, ParamError, Rule, Scalar,
     parts::{
-        dynamic::{self, MEMORY},
-        estimated,
-        mean::delta_fold,
+        dynamic,
+        variant::{Perturbation, Variant},
     },
     rule::{Settings, non_negative},
 };
@@ -50,38 +48,12 @@ impl Settings for FedLesamD {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for FedLesamD {
-    fn server_vectors(&self) -> &'static [&'static str] {
-        &[MEMORY]
+impl Variant for FedLesamD {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        FedDyn { prox: self.prox }
     }
 
-    fn has_client_state(&self) -> bool {
-        true
-    }
-
-    fn mirrored(&self) -> &'static [&'static str] {
-        &[MEMORY]
-    }
-
-    fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(Weighting::Uniform)]
-    }
-
-    fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
-        let shift = dynamic::shift(state, self.prox);
-        let prox = S::of(self.prox);
-        LocalPlan { shift, prox, probe: estimated::probe(down, state, self.rho), ..LocalPlan::default() }
-    }
-
-    fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
-        estimated::keep(dynamic::finish(run, state), down)
-    }
-
-    fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, _run: (u32, S)) {
-        dynamic::realign(next, error);
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        dynamic::apply(server, mean, facts);
+    fn perturbation(&self) -> Option<Perturbation> {
+        Some(Perturbation::Estimated { rho: self.rho })
     }
 }

@@ -5,11 +5,11 @@
 //! Traffic: d down, d up. Client state: none. Server state: w. Two gradients a step. With `rho = 0` it
 //! is FedAvg, exactly.
 
+use super::fedavg::FedAvg;
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::{Fold, Weighting},
-    local::{LocalPlan, Probe},
-    parts::mean::{DELTA, delta_fold, move_model},
+    Algorithm, ParamError, Rule, Scalar,
+    fold::Weighting,
+    parts::variant::{Perturbation, Variant},
     rule::{Settings, non_negative},
 };
 use serde::{Deserialize, Serialize};
@@ -44,16 +44,12 @@ impl Settings for FedSam {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for FedSam {
-    fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(self.weighting)]
+impl Variant for FedSam {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        FedAvg { weighting: self.weighting, server_lr: self.server_lr }
     }
 
-    fn plan(&self, _down: &Vectors<S>, _state: &Vectors<S>) -> LocalPlan<S> {
-        LocalPlan { probe: Probe::ascent(S::of(self.rho)), ..LocalPlan::default() }
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
-        move_model(server, S::of(self.server_lr), &mean[DELTA]);
+    fn perturbation(&self) -> Option<Perturbation> {
+        Some(Perturbation::Gradient { rho: self.rho })
     }
 }

@@ -5,11 +5,11 @@
 //! Traffic: d down, d up. Client state: none. Server state: w, m, v (3d).
 
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::{Fold, Weighting},
+    Algorithm, ParamError, Rule, Scalar,
+    fold::Weighting,
     parts::{
-        mean::delta_fold,
-        moments::{self, Form, MOMENTS},
+        moments::{self, AdaptiveServer, Form},
+        variant::Variant,
     },
     rule::Settings,
 };
@@ -58,22 +58,11 @@ impl Settings for FedYogi {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for FedYogi {
-    fn server_vectors(&self) -> &'static [&'static str] {
-        MOMENTS
-    }
-
-    fn initial(&self, name: &str) -> S {
-        self.form.initial(name, self.tau)
-    }
-
-    fn folds(&self) -> Vec<Fold> {
-        vec![delta_fold(self.weighting)]
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
+impl Variant for FedYogi {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        let Self { server_lr, beta1, tau, form, weighting, .. } = *self;
         let beta2 = S::of(self.beta2);
-        moments::apply(server, mean, [self.server_lr, self.beta1, self.tau], |v, d2| {
+        let second_moment = move |v: S, d2: S| {
             let step = (S::ONE - beta2) * d2;
             if v > d2 {
                 v - step
@@ -82,6 +71,7 @@ impl<S: Scalar> Algorithm<S> for FedYogi {
             } else {
                 v
             }
-        });
+        };
+        AdaptiveServer { server_lr, beta1, tau, form, weighting, second_moment }
     }
 }

@@ -6,11 +6,13 @@
 //! `alpha = 1` it is uniform FedSAM, with `rho = 0` FedCM, exactly. Sensitive to ρ: a third party
 //! measured 73.9 % for 0.01 and 55.6 % for 0.1 on CIFAR-10, Dirichlet 0.1, 500 rounds.
 
+use super::fedcm::FedCm;
 use crate::{
-    Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
-    fold::Fold,
-    local::{LocalPlan, Probe},
-    parts::momentum::{self, MOMENTUM},
+    Algorithm, ParamError, Rule, Scalar,
+    parts::{
+        momentum,
+        variant::{Perturbation, Variant},
+    },
     rule::{Settings, non_negative},
 };
 use serde::{Deserialize, Serialize};
@@ -46,29 +48,12 @@ impl Settings for MoFedSam {
     }
 }
 
-impl<S: Scalar> Algorithm<S> for MoFedSam {
-    fn server_vectors(&self) -> &'static [&'static str] {
-        &[MOMENTUM]
+impl Variant for MoFedSam {
+    fn underlying<S: Scalar>(&self) -> impl Algorithm<S> {
+        FedCm { alpha: self.alpha, server_lr: self.server_lr }
     }
 
-    fn down(&self) -> &'static [&'static str] {
-        &[MOMENTUM]
-    }
-
-    fn folds(&self) -> Vec<Fold> {
-        momentum::folds()
-    }
-
-    fn plan(&self, down: &Vectors<S>, _state: &Vectors<S>) -> LocalPlan<S> {
-        LocalPlan {
-            grad_scale: S::of(self.alpha),
-            shift: Some(momentum::shift(down, self.alpha)),
-            probe: Probe::ascent(S::of(self.rho)),
-            ..LocalPlan::default()
-        }
-    }
-
-    fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, _facts: &RoundFacts) {
-        momentum::apply(server, mean, self.server_lr);
+    fn perturbation(&self) -> Option<Perturbation> {
+        Some(Perturbation::Gradient { rho: self.rho })
     }
 }
