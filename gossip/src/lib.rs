@@ -1,12 +1,16 @@
-//! Decentralised mixing without a coordinator: who talks to whom, with which weights, and what a
-//! peer does with what it receives. Pure: no I/O, clock, thread or hash order; time and randomness
-//! are arguments, equal input gives equal bytes.
+//! Decentralised learning without a coordinator: communication graphs, mixing weights, and the state machine
+//! of a peer.
 //!
-//! Node ids of topologies are positions, `0..nodes`, in the agreed order of the live members.
+//! The crate is deterministic. It uses no I/O, clock, thread or hash order, and takes time and randomness as
+//! arguments.
 //!
-//! Reading order: [`topology`] (the trait), one file of [`topologies`], [`mixing`] (the weights),
-//! [`analysis`] and [`report`] (what a graph promises), [`machine`] (a peer, with the ledger that
-//! keeps the mass), [`rule`] and one file of [`rules`] (an algorithm), [`kernel`] (mixing whole vectors).
+//! In a topology, a node id is the node's index (`0..nodes`) in the agreed order of the live members. *Mass*
+//! is a node's push-sum weight. A *driver* is the caller that performs I/O and training for the state
+//! machine.
+//!
+//! Suggested reading order: [`topology`] (the trait), one file of [`topologies`], [`mixing`] (the weights),
+//! [`analysis`] and [`report`] (a graph's properties), [`machine`] (a peer, with the ledger that conserves
+//! mass), [`rule`] and one file of [`rules`] (algorithms), and [`kernel`] (vector arithmetic).
 
 pub mod analysis;
 pub mod kernel;

@@ -1,6 +1,5 @@
-//! Push-sum mass as a whole number of 2⁻⁴⁸: it is split, sent, refunded and added without rounding, so
-//! that the sum over nodes and links is a constant to the last bit, and two counts of it can be
-//! compared for equality.
+//! Push-sum mass (the weight `w`) as an integer multiple of 2⁻⁴⁸. Splitting, sending, refunding and adding
+//! never lose a unit, so the total over nodes and links is exactly constant and can be compared for equality.
 
 use crate::mixing::GRID;
 use serde::{Deserialize, Serialize};
@@ -9,10 +8,10 @@ use std::{
     ops::{Add, AddAssign, Sub, SubAssign},
 };
 
-/// Mass in units of 2⁻⁴⁸; 1 for a node at the start. Negative in accounts only.
+/// Push-sum mass in units of 2⁻⁴⁸. Each node starts with a mass of 1. Only accounts can be negative.
 ///
-/// What a node holds or sends fits into 63 bits for runs of up to 32,767 nodes; accounts over very many
-/// rounds need more.
+/// The mass that a node holds or sends fits in 63 bits for up to 32,767 nodes. Accounts over very many rounds
+/// need more bits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Mass(i128);
@@ -20,25 +19,26 @@ pub struct Mass(i128);
 impl Mass {
     /// No mass.
     pub const ZERO: Self = Self(0);
-    /// Mass of a node at the start.
+    /// The initial mass of a node.
     pub const ONE: Self = Self(1 << 48);
 
-    /// Whole units.
+    /// Returns the mass in units of 2⁻⁴⁸.
     pub fn units(self) -> i128 {
         self.0
     }
 
-    /// The mass of so many whole units.
+    /// Creates a mass from units of 2⁻⁴⁸.
     pub fn from_units(units: i128) -> Self {
         Self(units)
     }
 
-    /// The mass as a number; exact below 32.
+    /// Converts the mass to `f64`, which is exact for masses below 32.
     pub fn value(self) -> f64 {
         self.0 as f64 * GRID
     }
 
-    /// The part `weight` of the mass, rounded down. `weight` is a multiple of [`GRID`] from 0 to 1.
+    /// Returns the fraction `weight` of the mass, rounded down. `weight` must be a multiple of [`GRID`] from
+    /// 0 to 1.
     #[must_use]
     pub fn portion(self, weight: f64) -> Self {
         Self((self.0 * (weight / GRID) as i128) >> 48)

@@ -1,14 +1,14 @@
-//! Weights of a graph: how a node splits what it has over itself and its receivers, and the matrix that all
-//! nodes together apply in one round.
+//! Mixing weights: how a node divides its state between itself and its receivers, and the resulting matrix
+//! for one round.
 //!
-//! `P[to][from]` is the share of `from` that reaches `to`. Columns always sum to 1, so that no mass
-//! is made or lost. With [`Weights::Metropolis`] rows do as well, and plain averaging is unbiased;
-//! with [`Weights::Push`] they need not, and the receivers have to divide by the mass that they hold
-//! (push-sum, Kempe, Dobra and Gehrke 2003).
+//! `P[to][from]` is the fraction of `from` that reaches `to`. Columns always sum to 1, so mass is conserved.
+//! With [`Weights::Metropolis`] the rows also sum to 1, and plain averaging is unbiased. With
+//! [`Weights::Push`] they may not, so each node must divide by the mass that it holds (push-sum, Kempe, Dobra
+//! and Gehrke 2003).
 //!
-//! Weights are multiples of [`GRID`]: what goes out is rounded down and the node keeps the exact rest,
-//! so that columns sum to 1 without rounding, and in symmetric matrices rows as well. Mass that is
-//! split by them ([`crate::Mass`]) adds up to the last bit for ever. The shift is below 4e-15.
+//! Weights are multiples of [`GRID`]. Outgoing weights are rounded down, by less than 4e-15, and the node
+//! keeps the exact remainder. Columns therefore sum to exactly 1, as do the rows of symmetric matrices, and
+//! the total [`crate::Mass`] never drifts.
 
 use crate::{SizeError, Topology, View};
 use serde::{Deserialize, Serialize};
@@ -16,15 +16,15 @@ use serde::{Deserialize, Serialize};
 /// The unit of weights and of mass, 2⁻⁴⁸.
 pub const GRID: f64 = 1.0 / (1_u64 << 48) as f64;
 
-/// How a node splits its mass.
+/// The rule that assigns weights to a graph's edges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Weights {
-    /// `1 / (1 + max(deg_i, deg_j))` on each edge, the rest stays: symmetric and doubly stochastic.
-    /// Undirected graphs only (Xiao and Boyd 2004).
+    /// Each edge has weight `1 / (1 + max(deg_i, deg_j))`, and a node keeps the remainder. The matrix is
+    /// symmetric and doubly stochastic. Requires an undirected graph (Xiao and Boyd 2004).
     Metropolis,
-    /// `1 / (outdeg + 1)` for each receiver and for itself: column-stochastic, for any graph; a
-    /// sender needs to know nothing about others (Assran et al. 2019, arXiv:1811.10792).
+    /// A node gives `1 / (outdeg + 1)` to each receiver and to itself. The matrix is column-stochastic. Works
+    /// on any graph, and a sender needs only its own out-degree (Assran et al. 2019, arXiv:1811.10792).
     Push,
 }
 
@@ -33,28 +33,26 @@ pub enum Weights {
 pub struct Share {
     /// The receiver, or the node itself.
     pub to: usize,
-    /// Part of the sender's mass, from 0 to 1, a multiple of [`GRID`].
+    /// Fraction of the sender's mass, a multiple of [`GRID`] from 0 to 1.
     pub weight: f64,
 }
 
-/// Why a graph has no such weights.
+/// An error from building a mixing matrix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MixingError {
-    /// Metropolis weights need that each edge has its reverse.
-    #[error(
-        "topology `{topology}` is directed: Metropolis weights need an undirected one, expected push weights"
-    )]
+    /// Metropolis weights were requested for a directed topology.
+    #[error("topology `{topology}` is directed: Metropolis weights need an undirected one; use push weights")]
     Directed {
-        /// The topology.
+        /// Name of the topology.
         topology: &'static str,
     },
-    /// No such graph over so many nodes.
+    /// The topology does not support this number of nodes.
     #[error(transparent)]
     Size(#[from] SizeError),
 }
 
-/// Column `node` of the round's matrix: its shares in ascending order of receivers, itself included,
-/// summing to 1. What a peer needs in order to send, without the whole matrix.
+/// Returns column `node` of the round's matrix, so that a peer can send without building the whole matrix.
+/// The shares are sorted by receiver, include the node itself and sum to 1.
 ///
 /// # Panics
 /// If there is no such node.
@@ -72,14 +70,14 @@ pub fn shares(
     Ok(split(node, topology.out_neighbours(node, view), weights, degree))
 }
 
-/// The matrix of one round, by columns.
+/// The sparse mixing matrix of one round, stored by columns.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Mixing {
     columns: Vec<Vec<Share>>,
 }
 
 impl Mixing {
-    /// The matrix that `topology` induces in the round of `view`.
+    /// Builds the matrix of `topology` for the round in `view`.
     pub fn new(topology: &dyn Topology, weights: Weights, view: &View) -> Result<Self, MixingError> {
         check(topology, weights, view)?;
         if let Some(given) = topology.given(view) {
@@ -91,20 +89,20 @@ impl Mixing {
         Ok(Self { columns: receivers.into_iter().enumerate().map(column).collect() })
     }
 
-    /// A matrix by its columns, each ascending in receivers and with the sender's own share, which is
-    /// replaced by what the others leave of 1.
+    /// Builds a matrix from its columns. Each column must be sorted by receiver and include the sender's own
+    /// share, which is recomputed so that the column sums to 1.
     pub fn from_columns(columns: Vec<Vec<Share>>) -> Self {
         Self {
             columns: columns.into_iter().enumerate().map(|(node, column)| on_grid(node, column)).collect(),
         }
     }
 
-    /// Number of nodes, `n`.
+    /// Returns the number of nodes, `n`.
     pub fn nodes(&self) -> usize {
         self.columns.len()
     }
 
-    /// Column `from`: what that node keeps and sends.
+    /// Returns column `from`: the shares that this node keeps and sends.
     ///
     /// # Panics
     /// If there is no such node.
@@ -112,7 +110,8 @@ impl Mixing {
         &self.columns[from]
     }
 
-    /// Row `to`: from whom that node receives, itself included, ascending; `Share::to` is the sender.
+    /// Returns row `to`: the shares that this node receives, including its own, sorted by sender. Here
+    /// `Share::to` holds the sender.
     pub fn row(&self, to: usize) -> Vec<Share> {
         let from = |(from, column): (usize, &Vec<Share>)| {
             let found = column.iter().find(|share| share.to == to)?;
@@ -121,7 +120,7 @@ impl Mixing {
         self.columns.iter().enumerate().filter_map(from).collect()
     }
 
-    /// Receivers of each node, without itself.
+    /// Returns the receivers of each node, excluding the node itself.
     pub fn graph(&self) -> Vec<Vec<usize>> {
         let others = |(node, column): (usize, &Vec<Share>)| {
             column.iter().map(|share| share.to).filter(|to| *to != node).collect()
@@ -129,12 +128,12 @@ impl Mixing {
         self.columns.iter().enumerate().map(others).collect()
     }
 
-    /// Whether `P` equals its transpose to the last bit.
+    /// Returns whether `P` exactly equals its transpose.
     pub fn symmetric(&self) -> bool {
         (0..self.nodes()).all(|node| self.row(node) == self.columns[node])
     }
 
-    /// `P x`: one round of mixing one scalar per node.
+    /// Returns `P x`, one round of mixing with one scalar per node.
     ///
     /// # Panics
     /// If `x` does not have one element per node.
@@ -149,12 +148,12 @@ impl Mixing {
         mixed
     }
 
-    /// Sum of each row: all 1 when the matrix is doubly stochastic.
+    /// Returns the row sums, which are all 1 if the matrix is doubly stochastic.
     pub fn row_sums(&self) -> Vec<f64> {
         self.apply(&vec![1.0; self.nodes()])
     }
 
-    /// Sum of each column: always 1 up to rounding.
+    /// Returns the column sums, which are always 1 up to rounding.
     pub fn column_sums(&self) -> Vec<f64> {
         self.columns.iter().map(|column| column.iter().map(|share| share.weight).sum()).collect()
     }
@@ -194,7 +193,7 @@ fn on_grid(node: usize, mut column: Vec<Share>) -> Vec<Share> {
 mod tests {
     use super::*;
 
-    /// 0 ↔ i: unequal degrees, where the two kinds of weights differ.
+    /// A star graph, whose unequal degrees make Metropolis and push weights differ.
     #[derive(Debug)]
     struct Star;
 

@@ -1,4 +1,4 @@
-//! Earlier names of public items, for programs that use them.
+//! Deprecated names and signatures, kept for compatibility with existing callers.
 
 use crate::{
     kernel::Scalar,
@@ -8,10 +8,10 @@ use crate::{
 };
 
 impl<T: Scalar> Machine<T> {
-    /// [`Machine::begin`] with round and model in a pair.
+    /// Calls [`Machine::begin`], taking the round and the model as a pair.
     ///
     /// # Errors
-    /// Fails as [`Machine::begin`] does.
+    /// As for [`Machine::begin`].
     #[deprecated(note = "use `Machine::begin`")]
     pub fn new(
         config: Config,
@@ -30,13 +30,13 @@ impl<T: Scalar> Machine<T> {
 }
 
 impl<T: Scalar> TrainRequest<T> {
-    /// [`TrainRequest::difference`] with model and change in a pair.
+    /// Calls [`TrainRequest::difference`], taking the model and the change as a pair.
     #[deprecated(note = "use `TrainRequest::difference`")]
     pub fn off(&self, moved: (&[T], &[T]), origin: &[T]) -> Option<Vec<T>> {
         self.difference(moved.0, moved.1, origin)
     }
 
-    /// [`TrainRequest::answer`] with size and number of the steps in a pair.
+    /// Calls [`TrainRequest::answer`], taking the step size and the step count as a pair.
     #[deprecated(note = "use `TrainRequest::answer`")]
     pub fn done(self, change: Vec<T>, steps: (f64, u64), difference: Option<Payload<T>>) -> Done<T> {
         self.answer(change, steps.0, steps.1, difference)
@@ -48,7 +48,7 @@ impl<T: Scalar> TrainRequest<T> {
 pub type Errand<T> = TrainRequest<T>;
 
 impl AdPsgd {
-    /// [`AdPsgd::mix_pair`] with both nodes in a pair.
+    /// Calls [`AdPsgd::mix_pair`], taking the two nodes as a pair.
     ///
     /// # Panics
     /// If there is no such node.

@@ -1,25 +1,27 @@
-//! The mixing matrices of a whole run: one period computed once, or each round as it comes.
+//! The mixing matrices of a whole run. A periodic schedule is computed once, and other schedules are computed
+//! per round.
 
 use crate::{Mixing, MixingError, Topology, View, Weights};
 use std::{borrow::Cow, sync::Arc};
 
-/// A topology over a fixed set of nodes, with its matrices.
+/// A topology on a fixed number of nodes, with its mixing matrix for each round.
 ///
-/// Undirected graphs get Metropolis weights in either mode: peers know the graph, so they know each
-/// other's degrees, and mass then stays even without faults. Directed graphs get push weights.
+/// Undirected graphs use Metropolis weights in both modes. This is possible because peers know the graph and
+/// so each other's degrees, and it keeps the mass uniform in the absence of faults. Directed graphs use push
+/// weights.
 #[derive(Debug, Clone)]
 pub struct Schedule {
     topology: Arc<dyn Topology>,
     view: View,
-    /// One period; empty when the schedule never repeats.
+    /// The matrices of one period. Empty if the schedule never repeats.
     rounds: Vec<Mixing>,
 }
 
 impl Schedule {
-    /// The schedule of `topology` over `nodes` nodes.
+    /// Builds the schedule of `topology` on `nodes` nodes.
     pub fn new(topology: Arc<dyn Topology>, nodes: usize, seed: u64) -> Result<Self, MixingError> {
         let mut schedule = Self { topology, view: View { nodes, round: 0, seed }, rounds: Vec::new() };
-        // The first round stands for all when it comes to errors: checks do not depend on the round.
+        // Validation does not depend on the round, so checking round 0 covers all rounds.
         schedule.compute(0)?;
         let period = schedule.topology.period(nodes).unwrap_or(0);
         schedule.rounds = (0..period).map(|round| schedule.compute(round)).collect::<Result<_, _>>()?;
@@ -31,7 +33,7 @@ impl Schedule {
         Mixing::new(self.topology.as_ref(), weights, &View { round, ..self.view })
     }
 
-    /// The matrix of a round.
+    /// Returns the mixing matrix of `round`.
     pub fn mixing(&self, round: u64) -> Cow<'_, Mixing> {
         match round.checked_rem(self.rounds.len() as u64) {
             Some(at) => Cow::Borrowed(&self.rounds[at as usize]),
@@ -41,27 +43,27 @@ impl Schedule {
         }
     }
 
-    /// Rounds after which the matrices repeat; `None` when they never do.
+    /// Returns the number of rounds after which the matrices repeat, or `None` if they never do.
     pub fn period(&self) -> Option<u64> {
         (!self.rounds.is_empty()).then_some(self.rounds.len() as u64)
     }
 
-    /// Number of nodes, `n`.
+    /// Returns the number of nodes, `n`.
     pub fn nodes(&self) -> usize {
         self.view.nodes
     }
 
-    /// The topology.
+    /// Returns the topology.
     pub fn topology(&self) -> &Arc<dyn Topology> {
         &self.topology
     }
 
-    /// Lays the topology over another number of nodes.
+    /// Builds the schedule of the same topology on a different number of nodes.
     pub fn resized(&self, nodes: usize) -> Result<Self, MixingError> {
         Self::new(Arc::clone(&self.topology), nodes, self.view.seed)
     }
 
-    /// Whether every matrix equals its transpose, so that plain averaging can be done pair by pair.
+    /// Returns whether every matrix equals its transpose, so that plain averaging can be done pairwise.
     pub fn symmetric(&self) -> bool {
         !self.topology.directed() && self.rounds.iter().all(Mixing::symmetric)
     }

@@ -1,14 +1,14 @@
-//! Randomness as a function of what it is for: a stream depends on the run's seed, a purpose and
-//! some numbers, never on when it is read. All nodes draw the same graph without talking.
+//! Deterministic random streams. A stream depends only on the run's seed, a purpose and some numbers, so all
+//! nodes sample the same graph without communicating.
 //!
-//! SplitMix64 (Steele, Lea and Flood 2014); FNV-1a turns the purpose into a word.
+//! The generator is SplitMix64 (Steele, Lea and Flood 2014), and the purpose is hashed with FNV-1a.
 
-/// A reproducible stream of words.
+/// A reproducible stream of random numbers.
 #[derive(Debug, Clone)]
 pub struct Stream(u64);
 
 impl Stream {
-    /// The stream for `purpose`, distinct for each sequence of `parts`.
+    /// Creates the stream for `purpose`. Each sequence of `parts` gives a different stream.
     pub fn new(seed: u64, purpose: &str, parts: &[u64]) -> Self {
         let word = purpose.bytes().fold(0xCBF2_9CE4_8422_2325, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3)
@@ -16,18 +16,18 @@ impl Stream {
         Self(parts.iter().fold(mix(seed ^ word), |state, part| mix(state ^ mix(*part))))
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn word(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(GAMMA);
         finalise(self.0)
     }
 
-    /// A number in `[0, 1)` with 53 random bits.
+    /// Returns a number in `[0, 1)` with 53 random bits.
     pub fn unit(&mut self) -> f64 {
         (self.word() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// A whole number in `0..end`; 0 when `end` is 0. Unbiased (Lemire 2019).
+    /// Returns an unbiased integer in `0..end` (Lemire 2019), or 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         let end = end as u64;
         let threshold = end.wrapping_neg().checked_rem(end).unwrap_or(0);
@@ -39,7 +39,7 @@ impl Stream {
         }
     }
 
-    /// The first `count` elements of a random order of `items` (Fisher and Yates), or all.
+    /// Returns up to `count` randomly chosen elements of `items`, by a partial Fisher-Yates shuffle.
     pub fn choose<T>(&mut self, mut items: Vec<T>, count: usize) -> Vec<T> {
         let count = count.min(items.len());
         for at in 0..count {

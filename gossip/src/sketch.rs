@@ -1,20 +1,20 @@
-//! How far nodes are apart, without anybody seeing a model: every node sends a short linear sketch of its
-//! own, and distances between sketches are distances between models.
+//! Estimates the distance between nodes without collecting their models. Each node sends a short linear
+//! sketch, and distances between sketches approximate distances between models.
 //!
-//! CountSketch (Charikar, Chen and Farach-Colton 2002): each coordinate goes with a drawn sign into a drawn
-//! bucket. Squared lengths are right in expectation; of k buckets the relative standard deviation is at most
-//! `√(2/k)`: 4.4 % here, less for the mean over nodes.
+//! The sketch is a CountSketch (Charikar, Chen and Farach-Colton 2002), which adds each coordinate to a
+//! random bucket with a random sign. Squared norms are unbiased. With k buckets their relative standard
+//! deviation is at most `√(2/k)`, which is 4.4 % here and less for the mean over nodes.
 
 use crate::{kernel::Scalar, predict::Pilot, seed::Stream};
 
-/// Buckets of a sketch, k.
+/// Number of buckets in a sketch, k.
 pub const BUCKETS: usize = 1024;
 
-/// The sketch of d parameters; nodes of one run use one seed.
+/// Returns the sketch of `x`. All nodes of a run must use the same seed.
 pub fn sketch<T: Scalar>(seed: u64, x: &[T]) -> Vec<f32> {
     let mut buckets = vec![0.0_f64; BUCKETS];
     let mut stream = Stream::new(seed, "sketch", &[]);
-    // Five coordinates a word: ten bits for the bucket and one for the sign of each.
+    // Each random `u64` serves five coordinates, with ten bits for the bucket and one for the sign.
     for part in x.chunks(5) {
         let mut word = stream.word();
         for x in part {
@@ -27,14 +27,16 @@ pub fn sketch<T: Scalar>(seed: u64, x: &[T]) -> Vec<f32> {
     buckets.into_iter().map(|value| value as f32).collect()
 }
 
-/// `(1/n) Σ‖s_i − s̄‖²`, which estimates the consensus distance of the models; 0 without nodes.
+/// Returns `(1/n) Σ‖s_i − s̄‖²`, an estimate of the models' consensus distance. Returns 0 if there are no
+/// sketches.
 pub fn spread(sketches: &[Vec<f32>]) -> f64 {
     let n = sketches.len().max(1) as f64;
     let centred = centred(sketches);
     centred.iter().map(|row| dot(row, row)).sum::<f64>() / n
 }
 
-/// `‖Σ s_i‖ / Σ ‖s_i‖`: 0 for vectors that sum up to nothing, 1 for those of one direction, 0 without any.
+/// Returns `‖Σ s_i‖ / Σ ‖s_i‖`, which is 0 for vectors that sum to zero and 1 for vectors in the same
+/// direction. Returns 0 if there are no sketches.
 pub fn gap(sketches: &[&[f32]]) -> f64 {
     let mut sum = vec![0.0; sketches.first().map_or(0, |sketch| sketch.len())];
     let mut lengths = 0.0;
@@ -45,8 +47,8 @@ pub fn gap(sketches: &[&[f32]]) -> f64 {
     if lengths > 0.0 { dot(&sum, &sum).sqrt() / lengths } else { 0.0 }
 }
 
-/// Estimates the nodes' changes from those of several rounds (outer: rounds, inner: nodes), for
-/// [`crate::predict::consensus_distance`]. `None` with fewer than two rounds.
+/// Estimates change statistics for [`crate::predict::consensus_distance`] from sketches indexed by round and
+/// then by node. Returns `None` for fewer than two rounds.
 pub fn pilot(rounds: &[Vec<Vec<f32>>]) -> Option<Pilot> {
     let nodes = rounds.first()?.len();
     if rounds.len() < 2 || nodes == 0 || rounds.iter().any(|round| round.len() != nodes) {
@@ -69,7 +71,7 @@ pub fn pilot(rounds: &[Vec<Vec<f32>>]) -> Option<Pilot> {
     let narrow: Vec<Vec<f32>> = means.iter().map(|mean| mean.iter().map(|x| *x as f32).collect()).collect();
     let centred = centred(&narrow);
     let n = nodes as f64;
-    // The mean of a few rounds still has a part of the noise in it.
+    // The mean over a few rounds still contains some noise, so subtract its expected contribution.
     let left = |i, j| noise / count * (f64::from(u8::from(i == j)) - 1.0 / n);
     let entry = |i: usize, j: usize| dot(&centred[i], &centred[j]) - left(i, j);
     let gram = (0..nodes).map(|i| (0..nodes).map(|j| entry(i, j)).collect()).collect();
@@ -112,7 +114,7 @@ mod tests {
         assert!((ratio - 1.0).abs() < 0.06, "{ratio}");
         assert_eq!(spread(&[sketches[0].clone(), sketches[0].clone()]), 0.0);
         assert_eq!(spread(&[]), 0.0);
-        // A single coordinate is exact.
+        // The sketch of a single non-zero coordinate is exact.
         let mut one = vec![0.0; 100];
         one[7] = 3.0_f32;
         assert!((spread(&[sketch(2, &one), sketch(2, &vec![0.0_f32; 100])]) - 2.25).abs() < 1e-6);
@@ -128,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_pilot_tells_drift_from_noise() {
-        // Node i drifts by i in the first coordinate; noise has variance 1/12 in each of 600.
+        // Node i drifts by i in the first coordinate. The noise has variance 1/12 in each of 600 coordinates.
         let change = |round: u64, node: u64| {
             let mut change = drawn(1_000 * round + node, 600);
             change[0] += node as f32;

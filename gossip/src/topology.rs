@@ -1,69 +1,72 @@
-//! A topology: the receivers of each node in each round. One file of [`crate::topologies`] holds one topology
-//! with its keys, and the registry makes it known by name.
+//! The [`Topology`] trait, which defines each node's receivers in each round, and its registry. Each file in
+//! [`crate::topologies`] defines one topology and its parameters.
 
 use crate::{Share, topologies::TOPOLOGIES};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 
-/// Keys of a topology by name, as the run file gives them under `[topology]`, without `kind`.
+/// A topology's parameters by name: the `[topology]` table of a run file, without `kind`.
 pub type Params = serde_json::Map<String, serde_json::Value>;
 
-/// All that a topology may depend on.
+/// The only inputs that a topology's graph may depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct View {
-    /// Live nodes, `n`. Ids are `0..n`.
+    /// Number of live nodes, `n`. Their ids are `0..n`.
     pub nodes: usize,
-    /// The round, from 0 on.
+    /// Zero-based round number.
     pub round: u64,
-    /// The run's seed, for topologies that are drawn at random.
+    /// The run's seed, for random topologies.
     pub seed: u64,
 }
 
-/// The graph of each round. Pure: equal input, equal output.
+/// Defines the communication graph of each round. Every method must be deterministic.
 pub trait Topology: Send + Sync + Debug {
-    /// `kind` in a run file.
+    /// Returns the `kind` that selects the topology in a run file.
     fn name(&self) -> &'static str;
 
-    /// Whether an edge may lack its reverse. Directed graphs need [`crate::Weights::Push`].
+    /// Returns whether edges can be one-way. Directed graphs need [`crate::Weights::Push`].
     fn directed(&self) -> bool {
         false
     }
 
-    /// Rounds after which the graphs repeat, at least 1, for `nodes` live nodes; `None` when they
-    /// never do.
+    /// Returns the number of rounds (at least 1) after which the graphs on `nodes` nodes repeat, or `None` if
+    /// they never do.
     fn period(&self, _nodes: usize) -> Option<u64> {
         Some(1)
     }
 
-    /// Whether there is such a graph over `view.nodes` nodes with that seed, in any round.
+    /// Validates that the topology supports `view.nodes` nodes with this seed. The result must not depend on
+    /// the round.
     fn check(&self, _view: &View) -> Result<(), SizeError> {
         Ok(())
     }
 
-    /// Nodes to which `node` sends in the round of `view`: ascending, distinct, never itself.
+    /// Returns the nodes to which `node` sends in the round of `view`. The list is sorted, has no duplicates
+    /// and excludes `node`.
     fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize>;
 
-    /// [`Topology::out_neighbours`] of every node. Topologies that are drawn as a whole override it.
+    /// Returns [`Topology::out_neighbours`] for every node. Topologies that sample the whole graph at once
+    /// override this.
     fn graph(&self, view: &View) -> Vec<Vec<usize>> {
         (0..view.nodes).map(|node| self.out_neighbours(node, view)).collect()
     }
 
-    /// Weights that belong to the topology, by columns, ascending in receivers and with the sender's
-    /// own share; `None` when the weights follow from the degrees ([`crate::Weights`]).
+    /// Returns the topology's explicit weights as matrix columns, each sorted by receiver and including the
+    /// sender's own share. Returns `None` if weights are derived from the degrees ([`crate::Weights`]).
     fn given(&self, _view: &View) -> Option<Vec<Vec<Share>>> {
         None
     }
 }
 
-/// A topology that has no graph over so many nodes.
+/// The error for a number of nodes that a topology does not support.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("topology `{topology}` has no graph over {nodes} nodes: expected {expected}")]
 pub struct SizeError {
-    /// The topology.
+    /// Name of the topology.
     pub topology: &'static str,
-    /// Live nodes.
+    /// Number of live nodes.
     pub nodes: usize,
-    /// The number of nodes, or the key, that would do.
+    /// The number of nodes, or the setting, that would work.
     pub expected: String,
 }
 
@@ -72,27 +75,27 @@ pub struct SizeError {
 #[serde(deny_unknown_fields)]
 pub struct NoKeys {}
 
-/// One row of the registry.
+/// An entry in the topology registry.
 #[derive(Debug, Clone, Copy)]
 pub struct Row {
-    /// `kind` in a run file.
+    /// The `kind` that selects the topology in a run file.
     pub name: &'static str,
-    /// The paper.
+    /// Citation of the topology's paper.
     pub citation: &'static str,
-    /// Builds the topology, or says which key is wrong.
+    /// Builds the topology, or returns an error that names the invalid key.
     pub make: fn(&Params) -> Result<Box<dyn Topology>, ParamError>,
-    /// The documented defaults, as a run file would give them.
+    /// Returns the default parameters, in run file form.
     pub defaults: fn() -> Params,
 }
 
-/// A topology without keys.
+/// A topology without parameters.
 pub(crate) trait Plain: Topology + Default + 'static {
-    /// `kind` in a run file.
+    /// The `kind` that selects the topology in a run file.
     const NAME: &'static str;
 }
 
 impl Row {
-    /// The row of a topology without keys; it lacks the citation.
+    /// Creates the entry for a topology without parameters. The citation is left empty.
     pub(crate) const fn plain<T: Plain>() -> Self {
         Self {
             name: T::NAME,
@@ -106,28 +109,28 @@ impl Row {
     }
 }
 
-/// Why a topology cannot be built from a run file.
+/// An error from building a topology from a run file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParamError {
-    /// No topology of that name.
+    /// No topology has this name.
     #[error("unknown topology `{name}`, expected one of {known}")]
     Unknown {
-        /// The name asked for.
+        /// The requested name.
         name: String,
-        /// Every name there is.
+        /// Comma-separated names of all topologies.
         known: String,
     },
     /// A key is unknown or its value has the wrong type.
     #[error("topology `{topology}`: {detail}")]
     Key {
-        /// The topology.
+        /// Name of the topology.
         topology: &'static str,
-        /// The error that serde found.
+        /// Description of the problem, usually from serde.
         detail: String,
     },
 }
 
-/// Builds the topology of that name.
+/// Builds the topology called `name`.
 pub fn make(name: &str, params: &Params) -> Result<Box<dyn Topology>, ParamError> {
     TOPOLOGIES.iter().find(|row| row.name == name).map_or_else(
         || {
@@ -138,13 +141,13 @@ pub fn make(name: &str, params: &Params) -> Result<Box<dyn Topology>, ParamError
     )
 }
 
-/// The topology's own configuration struct from the run file's keys; unknown keys are errors.
+/// Parses a run file's parameters into a topology's configuration struct. Unknown keys are errors.
 pub(crate) fn parse<C: DeserializeOwned>(topology: &'static str, params: &Params) -> Result<C, ParamError> {
     serde_json::from_value(serde_json::Value::Object(params.clone()))
         .map_err(|error| ParamError::Key { topology, detail: error.to_string() })
 }
 
-/// The keys of a configuration struct, for [`Row::defaults`].
+/// Converts a configuration struct to parameters, for [`Row::defaults`].
 pub(crate) fn params_of<C: Serialize>(config: &C) -> Params {
     match serde_json::to_value(config) {
         Ok(serde_json::Value::Object(map)) => map,
@@ -152,8 +155,8 @@ pub(crate) fn params_of<C: Serialize>(config: &C) -> Params {
     }
 }
 
-/// The receivers `node + hop mod nodes`, in the form that [`Topology::out_neighbours`] promises.
-/// Hops are below `nodes`; one or no node has no neighbour.
+/// Returns the receivers `(node + hop) mod nodes`, normalised as [`Topology::out_neighbours`] requires. Hops
+/// must be below `nodes`. The result is empty for fewer than two nodes.
 pub(crate) fn circulant(node: usize, nodes: usize, hops: impl IntoIterator<Item = usize>) -> Vec<usize> {
     if nodes < 2 {
         return Vec::new();
@@ -161,19 +164,20 @@ pub(crate) fn circulant(node: usize, nodes: usize, hops: impl IntoIterator<Item 
     tidy(node, hops.into_iter().map(|hop| (node + hop) % nodes).collect())
 }
 
-/// Rows and columns of a lattice: `rows` if given, else the most square division there is.
+/// Returns the rows and columns of a lattice with `rows` rows, or of the layout closest to a square. Returns
+/// `None` if `rows` does not divide `nodes`.
 pub(crate) fn lattice(rows: Option<usize>, nodes: usize) -> Option<(usize, usize)> {
     let squarest = || (1..=nodes.isqrt().max(1)).rev().find(|rows| nodes.is_multiple_of(*rows));
     let rows = rows.or_else(squarest)?;
     (rows > 0 && nodes.is_multiple_of(rows)).then(|| (rows, nodes / rows))
 }
 
-/// The error of a lattice that `nodes` do not fill.
+/// Creates the error for a number of nodes that does not fill the lattice.
 pub(crate) fn lattice_error(topology: &'static str, rows: Option<usize>, nodes: usize) -> SizeError {
     SizeError { topology, nodes, expected: format!("a multiple of rows = {}", rows.unwrap_or_default()) }
 }
 
-/// Refuses numbers of nodes other than `2^D`.
+/// Validates that the number of nodes is a power of two.
 pub(crate) fn power_of_two(topology: &'static str, nodes: usize) -> Result<(), SizeError> {
     if nodes < 2 || nodes.is_power_of_two() {
         return Ok(());
@@ -181,7 +185,7 @@ pub(crate) fn power_of_two(topology: &'static str, nodes: usize) -> Result<(), S
     Err(SizeError { topology, nodes, expected: "a power of two".to_owned() })
 }
 
-/// Ascending, distinct, without `node`: the form that [`Topology::out_neighbours`] promises.
+/// Sorts and deduplicates a receiver list and removes `node`, as [`Topology::out_neighbours`] requires.
 pub(crate) fn tidy(node: usize, mut to: Vec<usize>) -> Vec<usize> {
     to.retain(|to| *to != node);
     to.sort_unstable();
@@ -189,7 +193,7 @@ pub(crate) fn tidy(node: usize, mut to: Vec<usize>) -> Vec<usize> {
     to
 }
 
-/// `⌈log₂ nodes⌉`, 0 for fewer than two nodes.
+/// Returns `⌈log₂ nodes⌉`, or 0 for fewer than two nodes.
 pub(crate) fn log2_ceil(nodes: usize) -> u32 {
     nodes.saturating_sub(1).checked_ilog2().map_or(0, |log| log + 1)
 }

@@ -1,70 +1,74 @@
-//! Averages of the global model over rounds: what is evaluated and exported beside it, and trained by nobody.
+//! Running averages of the global model over rounds. They are evaluated and exported alongside the model, but
+//! never trained.
 //!
-//! An average is one of the run's vectors, a pure function of the one before and of the committed model, so that
-//! it costs one vector whatever the number of rounds, and a restart goes on with the same bits.
+//! Each average is stored as a server vector and is a pure function of its previous value and the committed
+//! model. It therefore costs one vector however many rounds there are, and a restart resumes with identical
+//! bits.
 
 use crate::{MODEL, Vector, Vectors};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Prefix of the averages' names among the run's vectors.
+/// Prefix of the server vector names that hold the averages.
 const PREFIX: &str = "average.";
 
-/// Why averages cannot be kept as a run file asks for them.
+/// An invalid model averaging setting in a run file.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum AverageError {
-    /// No average is asked for.
-    #[error("nothing is averaged; expected `ema`, `swa` or both")]
+    /// Neither `ema` nor `swa` is set.
+    #[error("no average is configured; expected `ema`, `swa` or both")]
     Nothing,
-    /// An average begins after the run's last round.
-    #[error("`{name}.start` is {start}, expected a round before the run's {rounds}")]
+    /// An average would start after the run's last round.
+    #[error("`{name}.start` is {start}, expected less than the number of rounds ({rounds})")]
     Start {
         /// Name of the average.
         name: &'static str,
-        /// Round after which it begins.
+        /// Configured first round of the average.
         start: u64,
-        /// Rounds of the run.
+        /// Number of rounds in the run.
         rounds: u64,
     },
-    /// The share that an exponential average keeps is none.
+    /// `ema.decay` is outside `[0, 1)`.
     #[error("`ema.decay` is {0}, expected at least 0 and below 1")]
     Decay(f64),
-    /// No number of rounds from one model to the next.
+    /// `swa.every` is 0.
     #[error("`swa.every` is 0, expected at least 1")]
     Every,
 }
 
-/// Averages of the model that a run keeps.
+/// Running averages of the global model to maintain during a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Averages {
-    /// Exponential: `a ← decay · a + (1 − decay) · w` (Polyak and Juditsky 1992 in the form of Tarvainen and
-    /// Valpola 2017).
+    /// Exponential moving average of the model `w`: `a ← decay · a + (1 − decay) · w` (Polyak and Juditsky
+    /// 1992, in the form of Tarvainen and Valpola 2017).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ema: Option<Ema>,
-    /// Mean with equal weights (SWA; Izmailov et al. 2018, arXiv:1803.05407).
+    /// Stochastic weight averaging, which weights all included rounds equally (Izmailov et al. 2018,
+    /// arXiv:1803.05407).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub swa: Option<Swa>,
 }
 
-/// An exponential average. It is the model itself after its first round.
+/// Settings of the exponential moving average. The average is initialised with the model of round `start`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ema {
-    /// At least 0 and below 1; 0 is the model itself.
+    /// Weight of the previous average, at least 0 and below 1. With 0, the average equals the latest model.
     pub decay: f64,
-    /// The first round whose model counts.
+    /// First round whose model is included in the average. Default: 0.
     #[serde(default)]
     pub start: u64,
 }
 
-/// The mean of the models after rounds `start`, `start + every`, ….
+/// Settings of stochastic weight averaging: the mean of the models after rounds `start`, `start + every`, and
+/// so on.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Swa {
-    /// The first round whose model counts.
+    /// First round whose model is included in the average.
     pub start: u64,
-    /// Rounds from one model that counts to the next, at least 1.
+    /// Interval between included models, in rounds. At least 1. Default: 1.
     #[serde(default = "one")]
     pub every: u64,
 }
@@ -73,20 +77,20 @@ fn one() -> u64 {
     1
 }
 
-/// One of the averages.
+/// A kind of running model average.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Average {
-    /// [`Averages::ema`].
+    /// The exponential moving average, [`Averages::ema`].
     Ema,
-    /// [`Averages::swa`].
+    /// The stochastic weight average, [`Averages::swa`].
     Swa,
 }
 
 impl Average {
-    /// All averages that a run can keep.
+    /// Every kind of average.
     pub const ALL: [Self; 2] = [Self::Ema, Self::Swa];
 
-    /// Name in metrics and exports.
+    /// Returns the name used in metrics and exports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ema => "ema",
@@ -94,23 +98,23 @@ impl Average {
         }
     }
 
-    /// Name among the run's vectors.
+    /// Returns the name of the server vector that stores this average.
     pub fn vector(self) -> String {
         [PREFIX, self.name()].concat()
     }
 }
 
 impl Averages {
-    /// The averages that this run keeps, each with the first round after which it has a value.
+    /// Returns the enabled averages, each with the first round after which it has a value.
     pub fn kept(&self) -> impl Iterator<Item = (Average, u64)> {
         let ema = self.ema.map(|ema| (Average::Ema, ema.start));
         ema.into_iter().chain(self.swa.map(|swa| (Average::Swa, swa.start)))
     }
 
-    /// Checks every key, for a run of so many rounds.
+    /// Validates the settings for a run of `rounds` rounds.
     ///
     /// # Errors
-    /// Names the key, what it is and what was expected.
+    /// Returns an error that names the invalid key, its value and the expected range.
     pub fn validate(&self, rounds: u64) -> Result<(), AverageError> {
         if self.kept().next().is_none() {
             return Err(AverageError::Nothing);
@@ -129,8 +133,8 @@ impl Averages {
         }
     }
 
-    /// Takes the model after `round` into the averages among the server's vectors. Every round is told once, in
-    /// order; sums are made in `f64`, an average is kept in `f32`.
+    /// Updates the averages in `server` with the model committed in `round`. Call it once per round, in
+    /// order. The arithmetic uses `f64` and the averages are stored as `f32`.
     pub fn take(&self, server: &mut Vectors, round: u64) {
         for (which, start) in self.kept() {
             let Some(passed) = round.checked_sub(start) else { continue };
@@ -152,7 +156,8 @@ impl Averages {
     }
 }
 
-/// `a + share · (w − a)`: the same vector stays the same, to the bit.
+/// Returns `a + share · (w − a)`. In this form the average is unchanged, bit for bit, when it equals the
+/// model.
 fn mix(mut average: Vector, model: &[f32], share: f64) -> Vector {
     for (a, w) in Arc::make_mut(&mut average).iter_mut().zip(model) {
         let (from, to) = (f64::from(*a), f64::from(*w));
@@ -171,7 +176,7 @@ mod tests {
         (0..rounds).map(|round| (0..5).map(|i| value(round, i)).collect()).collect()
     }
 
-    /// The averages after each round.
+    /// Returns the value of the average after each round.
     fn averaged(averages: Averages, which: Average, models: &[Vec<f32>]) -> Vec<Option<Vector>> {
         let mut server = Vectors::new();
         let each = |(round, model): (usize, &Vec<f32>)| {
@@ -221,7 +226,7 @@ mod tests {
         for (got, want) in averaged(ema, Average::Ema, &models).iter().zip(&models) {
             assert_eq!(**got.as_ref().unwrap(), *want);
         }
-        // One model that counts; models that do not move.
+        // The cases are a single included model and a model that never changes.
         let swa = Averages { ema: None, swa: Some(Swa { start: 5, every: 1 }) };
         assert_eq!(**averaged(swa, Average::Swa, &models)[5].as_ref().unwrap(), models[5]);
         let still = vec![models[0].clone(); 6];

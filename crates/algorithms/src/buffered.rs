@@ -1,13 +1,14 @@
-//! Buffers of a model beside any algorithm: what the forward pass moves and no gradient does, such as BatchNorm's
-//! running means and variances.
+//! Adds model buffers to any algorithm. Buffers are tensors that the forward pass updates without gradients,
+//! such as BatchNorm's running means and variances.
 //!
-//! They are a server vector of their own length. Workers receive it, train with it and send how it changed; the
-//! server adds the mean of these changes by examples, and nothing else. An optimiser's step would make variances
-//! negative, and a control variate of them has no meaning, so the wrapped rule never sees them.
+//! The buffers form a separate server vector. Workers receive it, train with it and upload its change. The
+//! server only adds the mean change, weighted by examples. The wrapped algorithm never sees the buffers,
+//! because an optimiser step could make variances negative and a control variate for them is meaningless.
 //!
-//! Updates are folded in fixed point, whose elements end at [`ELEMENT_MAX`], while the variance of raw pixels is in
-//! the thousands: each tensor's change is divided by a power of two that both sides take from what was sent down.
-//! Changes that are too large even so are cut, and the rest comes with the next rounds.
+//! Updates are accumulated in fixed point, which limits elements to [`ELEMENT_MAX`], but the variance of raw
+//! pixels is in the thousands. Each tensor's change is therefore divided by a power of two that both sides
+//! derive from the downloaded buffers. A change that is still too large is clipped, and later rounds make up
+//! the remainder.
 
 use crate::{
     Algorithm, Finished, LocalRun, RoundFacts, Scalar, Vectors,
@@ -15,25 +16,26 @@ use crate::{
 };
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Name of the buffers as a server vector, in what is sent down and up, and in what a local run carries out.
+/// Name of the buffer vector in the server state, in downloads and uploads, and in `LocalRun::carried`.
 pub const BUFFERS: &str = "buffers";
 /// Largest magnitude of a scaled change.
 const CHANGE_MAX: f64 = ELEMENT_MAX - 1.0;
-/// Rounding in `f32` and in the fold moves an element by less than this part of its tensor's unit.
+/// Upper bound on the rounding error of one element, from `f32` and from accumulation, as a fraction of its
+/// tensor's unit.
 const RESOLUTION: f64 = 1.0 / 1_048_576.0;
 
-/// An algorithm, with a model's buffers beside it.
+/// A wrapper that adds the aggregation of model buffers to an algorithm.
 #[derive(Debug)]
 pub struct Buffered<S: Scalar = f32> {
     base: Box<dyn Algorithm<S>>,
-    /// Scalars of each tensor, in their order.
+    /// Number of elements in each buffer tensor, in model order.
     tensors: Vec<usize>,
     server_vectors: &'static [&'static str],
     down: &'static [&'static str],
 }
 
 impl<S: Scalar> Buffered<S> {
-    /// Wraps `base` for buffers of so many scalars each.
+    /// Wraps `base` for a model whose buffer tensors have the lengths in `tensors`.
     pub fn new(base: Box<dyn Algorithm<S>>, tensors: Vec<usize>) -> Self {
         let server_vectors = with_buffers(base.server_vectors());
         let down = with_buffers(base.down());
@@ -44,7 +46,7 @@ impl<S: Scalar> Buffered<S> {
         self.tensors.iter().sum()
     }
 
-    /// How buffers changed, in units of what was sent down.
+    /// Returns `end − sent`, scaled by the units derived from `sent` and clipped.
     fn change(&self, sent: &[S], end: &[S]) -> Vec<S> {
         assert!(sent.len() == self.length() && end.len() == sent.len(), "buffers: lengths differ");
         let units = self.units(sent).into_iter();
@@ -54,7 +56,8 @@ impl<S: Scalar> Buffered<S> {
         sent.iter().zip(end).zip(units).map(scaled).collect()
     }
 
-    /// The unit of each scalar: the least power of two, from 1 on, that no element of its tensor exceeds.
+    /// Returns the scaling unit of each element: the smallest power of two, at least 1, that bounds every
+    /// magnitude in its tensor.
     fn units(&self, sent: &[S]) -> Vec<f64> {
         let mut units = Vec::with_capacity(sent.len());
         let mut rest = sent;
@@ -70,7 +73,8 @@ impl<S: Scalar> Buffered<S> {
     }
 }
 
-/// The names, and [`BUFFERS`]. The trait wants them for the life of the program, so that each list is made once.
+/// Returns `names` followed by [`BUFFERS`]. The trait requires a `'static` list, so each distinct list is
+/// leaked once and cached.
 fn with_buffers(names: &'static [&'static str]) -> &'static [&'static str] {
     static KNOWN: Mutex<Vec<&'static [&'static str]>> = Mutex::new(Vec::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -117,7 +121,7 @@ impl<S: Scalar> Algorithm<S> for Buffered<S> {
         folds
     }
 
-    /// A run that carries no buffers has not changed them.
+    /// Adds the buffer change to the upload. The change is zero if the local run returns no buffers.
     fn finish(&self, mut run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         let sent = &down[BUFFERS];
         let end = run.carried.remove(BUFFERS).unwrap_or_else(|| Arc::clone(sent));
@@ -136,7 +140,7 @@ impl<S: Scalar> Algorithm<S> for Buffered<S> {
         let units = self.units(buffers);
         for ((value, change), unit) in buffers.iter_mut().zip(mean[BUFFERS].iter()).zip(units) {
             let moved = value.wide() + unit * change.wide();
-            // The mean of variances is none below zero, but for rounding.
+            // A mean of variances can only be negative through rounding.
             let rounded_below = moved < 0.0 && moved > -unit * RESOLUTION;
             *value = if rounded_below { S::ZERO } else { S::of(moved) };
         }

@@ -1,58 +1,59 @@
-//! Gradients from losses alone, for models that answer and do not compute: simultaneous perturbation (SPSA, Spall 1992)
-//! as black-box prompt tuning uses it (Lin et al. 2023, "Efficient Federated Prompt Tuning for Black-box Large
-//! Pre-trained Models", arXiv:2310.03123; Oh et al. 2023, "BlackVIP", arXiv:2303.14773).
+//! Zeroth-order gradient estimation for black-box models, which return losses but no gradients. It uses
+//! simultaneous perturbation (SPSA, Spall 1992), as in black-box prompt tuning (Lin et al. 2023, "Efficient
+//! Federated Prompt Tuning for Black-box Large Pre-trained Models", arXiv:2310.03123; Oh et al. 2023,
+//! "BlackVIP", arXiv:2303.14773).
 //!
 //! ```text
 //! ĝ = mean over draws of (L(w + c Δ) − L(w − c Δ)) / (2 c Δ)      element by element
 //! ```
 //!
-//! Both sides of a draw are losses of one mini-batch. Directions follow from a key, so that a worker that restarts asks
-//! the same. ĝ has no bias but that of the reach c, and the variance `‖g‖² (d − 1) E[Δ²] E[1/Δ²]`: it grows with the number
-//! of parameters, and is least for signs.
+//! Both losses of a draw use the same mini-batch. The directions Δ are derived from a key, so a restarted
+//! worker repeats the same queries. The only bias of ĝ comes from the finite step c. Its variance is `‖g‖² (d
+//! − 1) E[Δ²] E[1/Δ²]`, which grows with the number of parameters and is smallest for random signs.
 
 use crate::{personal::Ranges, scalar::Scalar, seed};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// Distribution of the elements of a direction.
+/// The distribution of each element of a perturbation direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Law {
-    /// ±1.
+    /// −1 or +1 with equal probability (Rademacher).
     #[default]
     Signs,
-    /// ±[0.5, 1), as BlackVIP's code draws them.
+    /// A random sign times a uniform magnitude in [0.5, 1), as in BlackVIP's code.
     Segmented,
 }
 
-/// How a gradient is estimated.
+/// Settings of the SPSA gradient estimator.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Estimator {
-    /// Directions that are averaged.
+    /// Number of directions to average.
     pub draws: u32,
-    /// Length of a step along a direction, c.
+    /// Perturbation size c along each direction.
     pub reach: f64,
     /// Distribution of the directions.
     pub law: Law,
 }
 
-/// Directions of one estimate.
+/// The source of the perturbation directions for one estimate.
 #[derive(Debug, Clone, Copy)]
 pub struct Directions<'a> {
-    /// Key from which they follow; see [`key`].
+    /// Key from which the directions are derived. See [`key`].
     pub key: u64,
-    /// Estimates that were made with this key before: each has directions of its own.
+    /// Number of earlier estimates with this key. Each estimate uses different directions.
     pub before: u32,
-    /// Parts that stay where they are, and whose gradient is 0.
+    /// Frozen parameter ranges, which are not perturbed and get a zero gradient.
     pub frozen: Option<&'a Ranges>,
 }
 
-/// Key of the directions of a worker's step.
+/// Derives the key for the directions of one local step of one worker.
 pub fn key(seed: u64, round: u64, worker: u64, step: u32) -> u64 {
     seed::derive(seed, "spsa", &[round, worker, step.into()])
 }
 
-/// Element of the direction of a draw.
+/// Returns element `index` of the direction with the seed `draw`.
 pub fn element(draw: u64, index: usize, law: Law) -> f64 {
     let word = seed::mix(draw ^ index as u64);
     let sign = if word & 1 == 1 { 1.0 } else { -1.0 };
@@ -63,11 +64,11 @@ pub fn element(draw: u64, index: usize, law: Law) -> f64 {
 }
 
 impl Estimator {
-    /// Overwrites `grad` by an estimate of the gradient at `w`; gives the mean of the losses that were seen. `losses` gives
-    /// those of one mini-batch at two points.
+    /// Overwrites `grad` with an estimate of the gradient at `w` and returns the mean of the observed losses.
+    /// `losses` evaluates one mini-batch at two points.
     ///
     /// # Errors
-    /// Those of `losses`.
+    /// Returns any error from `losses`.
     pub fn gradient<S: Scalar, E>(
         &self,
         w: &[S],

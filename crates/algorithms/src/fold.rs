@@ -1,24 +1,23 @@
-//! From k uploads to one vector, in integers.
+//! Fixed-point accumulation of k uploads into their mean.
 //!
-//! Each scalar is folded as `round(x · scale · weight · 2^fraction_bits)` into an `i64`. Integer
-//! addition is associative and commutative, so the aggregate has the same bits for every arrival
-//! order, every retry and every thread count; floating-point sums do not. The quantum is far below
-//! `f32`'s own rounding of `x`.
+//! Each element is added to an `i64` as `round(x · scale · weight · 2^fraction_bits)`. Integer addition is
+//! associative and commutative, so unlike a floating-point sum the aggregate is bit-identical for every
+//! arrival order, retry and thread count. The quantisation step is far below the `f32` rounding error of `x`.
 //!
-//! Budget of the 63 bits: an element may be at most 2^7 after `scale`, a weight at most 2^20, so a
-//! contribution stays below 2^50 and 4,096 of them below 2^62.
+//! The sum fits in 63 bits. An element is at most 2^7 after scaling and a weight is at most 2^20, so one
+//! contribution stays below 2^50 and 4,096 contributions stay below 2^62.
 
 use crate::Algorithm;
 use simd::vectorised;
 
-/// Largest magnitude of an element after its fold's scale. A larger one is refused at vetting.
+/// Largest magnitude of an element after scaling. Validation rejects uploads that exceed it.
 pub const ELEMENT_MAX: f64 = 128.0;
-/// Largest weight (examples) that one upload may claim.
+/// Largest weight (number of examples) that one upload may claim.
 pub const WEIGHT_MAX: u64 = 1 << 20;
 /// Largest number of uploads in one round.
 pub const UPLOADS_MAX: usize = 4_096;
 
-/// Elements that are looked at together.
+/// Number of elements that the range check scans at a time.
 const BLOCK: usize = 4_096;
 const CONTRIBUTION_BITS: i32 = 50;
 const ELEMENT_BITS: i32 = 7;
@@ -26,30 +25,30 @@ const WEIGHT_BITS: i32 = 20;
 /// 1.5 · 2^52: adding it to a double below 2^51 rounds to an integer (ties to even) in the low bits.
 const MAGIC: f64 = 6_755_399_441_055_744.0;
 
-/// How an upload counts in a mean.
+/// How uploads are weighted in a mean.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Weighting {
-    /// By its number of training examples (McMahan et al. 2017).
+    /// Weights each upload by its number of training examples (McMahan et al. 2017).
     #[default]
     Examples,
-    /// All alike.
+    /// Weights all uploads equally.
     Uniform,
 }
 
-/// Factor on an upload before it is folded.
+/// The factor applied to an upload before it is accumulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scale {
-    /// Nothing.
+    /// No scaling.
     One,
-    /// `1 / K_i`: turns a local change into the mean change of a step.
+    /// `1 / K_i`, which turns a local change into the mean change per step.
     InverseSteps,
     /// `1 / (K_i η_t)`: turns a local change into a mean gradient.
     InverseStepsLr,
 }
 
 impl Scale {
-    /// The factor on an upload after so many steps with this learning rate.
+    /// Returns the factor for an upload made with `steps` local steps at learning rate `lr`.
     pub fn factor(self, steps: u32, lr: f64) -> f64 {
         let steps = steps.max(1);
         match self {
@@ -60,32 +59,32 @@ impl Scale {
     }
 }
 
-/// One accumulator of a round: the mean of `scale · from`, kept as `into`.
+/// The specification of one mean in a round: the mean of `scale · from`, stored as `into`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fold {
-    /// Name of the mean, as [`crate::Algorithm::apply`] sees it.
+    /// Name under which [`crate::Algorithm::apply`] receives the mean.
     pub into: &'static str,
     /// Name of the uploaded vector.
     pub from: &'static str,
-    /// How uploads count.
+    /// How the uploads are weighted.
     pub weighting: Weighting,
-    /// Factor on each upload.
+    /// Factor applied to each upload.
     pub scale: Scale,
 }
 
-/// The scalars of an upload.
+/// The metadata of an upload that determines its weight and scale.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct UploadFacts {
-    /// Training examples of the worker.
+    /// Number of training examples on the worker.
     pub examples: u64,
-    /// Local steps taken.
+    /// Number of local steps taken.
     pub steps: u32,
     /// Learning rate used.
     pub lr: f32,
 }
 
 impl Fold {
-    /// The fold's weight of one upload, at least 1.
+    /// Returns the weight of one upload, which is at least 1.
     pub fn weight(&self, facts: &UploadFacts) -> u64 {
         match self.weighting {
             Weighting::Examples => facts.examples.clamp(1, WEIGHT_MAX),
@@ -93,22 +92,22 @@ impl Fold {
         }
     }
 
-    /// The fold's factor on one upload.
+    /// Returns the scale factor of one upload.
     pub fn factor(&self, facts: &UploadFacts) -> f64 {
         self.scale.factor(facts.steps, f64::from(facts.lr))
     }
 
-    /// Quanta that 1.0 in an upload adds to the fold's sum.
+    /// Returns the fixed-point amount that an element of 1.0 in this upload adds to the sum.
     fn quanta(&self, facts: &UploadFacts) -> f64 {
         self.quanta_of(facts, self.fraction_bits())
     }
 
-    /// The same for a sum with that many bits behind the point.
+    /// Like `quanta`, for a sum with `fraction_bits` fractional bits.
     pub(crate) fn quanta_of(&self, facts: &UploadFacts, fraction_bits: i32) -> f64 {
         self.factor(facts) * self.weight(facts) as f64 * 2.0_f64.powi(fraction_bits)
     }
 
-    /// Bits behind the point of the fold's sum.
+    /// Returns the number of fractional bits in the sum.
     pub(crate) fn fraction_bits(&self) -> i32 {
         let weight_bits = match self.weighting {
             Weighting::Examples => WEIGHT_BITS,
@@ -118,18 +117,19 @@ impl Fold {
     }
 }
 
-/// Empty accumulators for the uploads of a round, for a model of `d` scalars.
+/// Creates the empty accumulators for one round of `algorithm`, for a model of `d` parameters.
 ///
 /// # Panics
-/// If a fold reads a vector that the algorithm does not upload.
+/// If a mean reads a vector that the algorithm does not upload.
 pub fn accumulators(algorithm: &dyn Algorithm, d: usize) -> Vec<Accumulator> {
     accumulators_of(algorithm.folds(), &algorithm.upload(d))
 }
 
-/// Empty accumulators for these folds of uploads of these vectors.
+/// Creates an empty accumulator for each of `folds`. `shapes` lists the names and lengths of the uploaded
+/// vectors.
 ///
 /// # Panics
-/// If a fold reads a vector that is not among them.
+/// If a mean reads a vector that is not in `shapes`.
 pub fn accumulators_of(folds: Vec<Fold>, shapes: &[(&'static str, usize)]) -> Vec<Accumulator> {
     let length = |fold: &Fold| shapes.iter().find(|(name, _)| *name == fold.from).map(|(_, length)| *length);
     let empty = |fold: Fold| {
@@ -149,35 +149,35 @@ pub struct Accumulator {
 }
 
 impl Accumulator {
-    /// An empty accumulator for vectors of that length.
+    /// Creates an empty accumulator for vectors of `length` elements.
     pub fn new(fold: Fold, length: usize) -> Self {
         Self { fold, sum: vec![0; length], weight: 0, count: 0 }
     }
 
-    /// The fold that it serves.
+    /// Returns the specification of the mean.
     pub fn fold(&self) -> &Fold {
         &self.fold
     }
 
-    /// Scalars in each vector that it takes.
+    /// Returns the length of the accumulated vectors.
     pub fn length(&self) -> usize {
         self.sum.len()
     }
 
-    /// Uploads counted so far.
+    /// Returns the number of uploads accumulated so far.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Counts one upload that was already vetted: every element finite and at most [`ELEMENT_MAX`]
-    /// after the fold's factor.
+    /// Adds one upload. It must already be validated: every element is finite and at most [`ELEMENT_MAX`]
+    /// after scaling.
     pub fn accumulate(&mut self, x: &[f32], facts: &UploadFacts) {
         let scale = self.begin(facts);
         fold_into(&mut self.sum, x, scale);
     }
 
-    /// Registers an upload for drivers that fold slices in parallel: gives the sum and the scale for
-    /// [`fold_into`], which must then cover every element once.
+    /// Registers an upload for a caller that accumulates slices in parallel. Returns the sum and the scale to
+    /// pass to [`fold_into`], which the caller must apply to every element exactly once.
     pub fn parts(&mut self, facts: &UploadFacts) -> (&mut [i64], f64) {
         let scale = self.begin(facts);
         (&mut self.sum, scale)
@@ -190,13 +190,13 @@ impl Accumulator {
         self.fold.quanta(facts)
     }
 
-    /// The sum so far, in the fold's fixed point.
+    /// Returns the fixed-point sum so far.
     pub fn sum(&self) -> &[i64] {
         &self.sum
     }
 
-    /// Counts uploads that were folded elsewhere, from their sum and the scalars of each. The sum has the same bits as
-    /// if they had been folded here.
+    /// Adds uploads that were accumulated elsewhere, given their sum and each upload's metadata. The result
+    /// is bit-identical to accumulating them here.
     ///
     /// # Panics
     /// If the lengths differ.
@@ -210,7 +210,7 @@ impl Accumulator {
         }
     }
 
-    /// The mean, or `None` when nothing was counted.
+    /// Returns the mean, or `None` if no upload was added.
     pub fn mean(mut self) -> Option<Vec<f32>> {
         let mut mean = vec![0.0; self.sum.len()];
         let (sum, unit) = self.drain()?;
@@ -218,8 +218,9 @@ impl Accumulator {
         Some(mean)
     }
 
-    /// Closes the mean for drivers that divide in parallel: gives the sum and the unit for [`drain_into`],
-    /// which must then cover every element once. The accumulator is empty after that.
+    /// Finishes the mean for a caller that divides slices in parallel. Returns the sum and the unit to pass
+    /// to [`drain_into`], which the caller must apply to every element exactly once. The accumulator is then
+    /// empty.
     pub fn drain(&mut self) -> Option<(&mut [i64], f64)> {
         let unit = unit(self.weight, self.fold.fraction_bits());
         let counted = self.weight > 0;
@@ -228,15 +229,17 @@ impl Accumulator {
     }
 }
 
-/// Value in a mean of 1 in a sum that has this weight, and so many bits behind the point.
+/// Returns the factor that converts a fixed-point sum with this total weight and `fraction_bits` into the
+/// mean.
 pub(crate) fn unit(weight: u64, fraction_bits: i32) -> f64 {
     1.0 / (weight as f64 * 2.0_f64.powi(fraction_bits))
 }
 
-/// Finds an element that no sum of so many vetted uploads has.
+/// Returns the index of the first element that is too large to be a sum of `uploads` validated uploads.
 pub fn impossible(sum: &[i64], uploads: usize) -> Option<usize> {
     let most = (uploads as i64) << CONTRIBUTION_BITS;
-    // Without a branch for each element. Where neither is negative, the element is at most `most` either way.
+    // This range check is branch-free: if neither term is negative, the element's magnitude is at most
+    // `most`.
     let signs = |signs: i64, element: &i64| signs | most.wrapping_add(*element) | most.wrapping_sub(*element);
     let exceeds = |element: &i64| element.unsigned_abs() > most.unsigned_abs();
     sum.chunks(BLOCK).enumerate().find_map(|(block, elements)| {
@@ -246,7 +249,7 @@ pub fn impossible(sum: &[i64], uploads: usize) -> Option<usize> {
     })
 }
 
-/// `mean[i] = sum[i] · unit; sum[i] = 0`: in one pass, so that the sum's memory serves the next round.
+/// Sets `mean[i] = sum[i] · unit` and `sum[i] = 0` in one pass, so the next round can reuse the sum's memory.
 ///
 /// # Panics
 /// If the lengths differ.
@@ -257,7 +260,7 @@ pub fn drain_into(mean: &mut [f32], sum: &mut [i64], unit: f64) {
     }
 }
 
-/// `sum[i] += round(x[i] · scale)`, ties to even, exact for products below 2^51.
+/// Computes `sum[i] += round(x[i] · scale)` with ties to even. The rounding is exact for products below 2^51.
 ///
 /// # Panics
 /// If the lengths differ.
@@ -273,7 +276,7 @@ pub fn fold_into(sum: &mut [i64], x: &[f32], scale: f64) {
     );
 }
 
-/// `round(x · scale)`, as [`fold_into`] adds it.
+/// Returns `round(x · scale)`, the amount that [`fold_into`] adds.
 #[inline]
 pub(crate) fn quantise(x: f32, scale: f64) -> i64 {
     let shifted = f64::from(x) * scale + MAGIC;

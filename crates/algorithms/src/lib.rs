@@ -1,12 +1,12 @@
-//! Federated algorithms as data and pure functions: what a worker does in a local step, what it
-//! uploads and keeps, how uploads become one vector, and how the server state moves by it.
+//! Federated algorithms as data and pure functions. An algorithm defines the worker's local step, its upload
+//! and client state, the aggregation of uploads, and the server update.
 //!
-//! Nothing here does I/O, reads a clock, starts a thread or knows a tensor library: a vector is a
-//! flat `f32` slice, and every function gives equal output for equal input. That is what lets the
-//! same code run in the daemons, in the simulator and in thousands of seeded fault schedules.
+//! This crate does no I/O, reads no clock, starts no thread and uses no tensor library. Vectors are flat
+//! `f32` slices and every function is deterministic. The same code therefore runs in the daemons, in the
+//! simulator and in thousands of seeded fault schedules.
 //!
-//! Reading order: [`rule`] (the trait), one file of [`rules`], [`local`] (the step), [`fold`] (the
-//! aggregate), [`cohort`].
+//! Start with [`rule`] (the trait) and one file of [`rules`]. Then read [`local`] (the local step), [`fold`]
+//! (aggregation) and [`cohort`] (client sampling).
 
 pub mod average;
 pub mod buffered;

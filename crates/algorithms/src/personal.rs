@@ -1,34 +1,34 @@
-//! Models and parts of models that a worker has for itself alone: a model of its own ([`PersonalPlan`]), or
-//! parts of the shared one ([`Own`]). Neither ever leaves it.
+//! Personalisation. A worker can train a whole personal model ([`PersonalPlan`]) or keep personal layers of
+//! the shared model ([`Own`]). Neither ever leaves the worker.
 //!
-//! Parts are named by tensor, which an algorithm does not know: they are put in before it sees a model and
-//! taken out before it sees a result, so that every algorithm goes with every choice. With the personal parts
-//! equal before and after, whatever a rule makes of the change is zero there. The same names choose among the
-//! model's buffers (`buffered`), whose personal parts are kept apart.
+//! Personal layers are selected by tensor name, which algorithms know nothing about. They are inserted before
+//! the algorithm sees the model and reset before it sees the result, so any algorithm works with any
+//! selection: the change in those layers is zero. The same name patterns select personal buffers (see
+//! `buffered`), which are stored separately.
 
 use crate::{LocalRun, Vector, Vectors, buffered::BUFFERS, local::LocalPlan, scalar::Scalar};
 use std::{ops::Range, sync::Arc};
 
 /// Name of a personal model in the client state.
 pub const PERSONAL: &str = "personal";
-/// Name of the personal parts in the client state, which lie there end to end.
+/// Name of the concatenated personal layers in the client state.
 pub const OWN: &str = "own";
 /// Name of the personal buffers in the client state.
 pub const OWN_BUFFERS: &str = "own.buffers";
 
-/// A local run that serves the worker alone.
+/// The plan for training a worker's personal model.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PersonalPlan<S = f32> {
-    /// Weights before the first step; of the model's length.
+    /// The starting weights, with the model's length.
     pub start: Vector<S>,
     /// How a step differs from plain SGD.
     pub plan: LocalPlan<S>,
 }
 
-/// How long and how fast a personal run is; what is absent is as in the shared one.
+/// The length and learning rate of personal training. Absent values default to those of the shared training.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Effort {
-    /// Passes over the worker's data.
+    /// Number of passes over the worker's data.
     pub epochs: Option<u32>,
     /// Exact number of steps.
     pub steps: Option<u32>,
@@ -36,34 +36,34 @@ pub struct Effort {
     pub lr: Option<f32>,
 }
 
-/// Ranges of a flat vector.
+/// Index ranges into a flat vector.
 pub type Ranges = Arc<[Range<usize>]>;
 
-/// Parts of a model that are a worker's own.
+/// The layers and buffers of a model that each worker keeps personal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::struct_field_names, reason = "own and shared are the words for it")]
 pub struct Own {
     own: Ranges,
     shared: Ranges,
     length: usize,
-    /// Places of personal buffers among all of them.
+    /// Ranges of the personal buffers within the buffer vector.
     buffers: Ranges,
     buffers_length: usize,
 }
 
-/// No tensor has a name like that.
+/// The error for a pattern that matches no tensor.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no tensor of the model is called `{pattern}`; it has {known}")]
 pub struct NoSuchTensor {
     /// The pattern that matches nothing.
     pub pattern: String,
-    /// Every name there is.
+    /// Comma-separated names of all tensors and buffers.
     pub known: String,
 }
 
 impl Own {
-    /// The tensors, given by name and length in their order, whose names match one of the patterns; `*` stands
-    /// for any characters. `None`: no pattern, nothing is a worker's own.
+    /// Selects the tensors whose names match any pattern, where `*` matches any characters. `tensors` lists
+    /// the names and lengths in model order. Returns `None` if there are no patterns.
     ///
     /// # Errors
     /// If a pattern matches no tensor.
@@ -71,10 +71,10 @@ impl Own {
         Self::with_buffers(patterns, tensors, &[])
     }
 
-    /// The tensors and buffers whose names match one of the patterns; otherwise as [`Self::new`].
+    /// Like [`Self::new`], but also selects buffers.
     ///
     /// # Errors
-    /// If a pattern matches neither tensor nor buffer.
+    /// If a pattern matches neither a tensor nor a buffer.
     pub fn with_buffers(
         patterns: &[String],
         tensors: &[(String, usize)],
@@ -93,34 +93,34 @@ impl Own {
         Ok(Some(Self { own, shared, length, buffers, buffers_length }))
     }
 
-    /// Whether all buffers are the worker's own, so that none is shared.
+    /// Returns whether every buffer is personal.
     pub fn has_all_buffers(&self) -> bool {
         self.buffers.iter().map(ExactSizeIterator::len).sum::<usize>() == self.buffers_length
     }
 
-    /// Places of the personal parts.
+    /// Returns the ranges of the personal parameters.
     pub fn own(&self) -> &Ranges {
         &self.own
     }
 
-    /// Places of the others.
+    /// Returns the ranges of the shared parameters.
     pub fn shared(&self) -> &Ranges {
         &self.shared
     }
 
-    /// The shared parts of a vector of the model's length, end to end.
+    /// Concatenates the shared ranges of a model-sized vector.
     pub fn gather<S: Scalar>(&self, vector: &[S]) -> Vec<S> {
         self.shared.iter().flat_map(|range| &vector[range.clone()]).copied().collect()
     }
 
-    /// The vector that has these shared parts, and zeros where a worker's own are.
+    /// Expands concatenated shared values to a model-sized vector, with zeros in the personal ranges.
     pub fn spread<S: Scalar>(&self, parts: &[S]) -> Vec<S> {
         let mut vector = vec![S::ZERO; self.length];
         put(&self.shared, parts, &mut vector);
         vector
     }
 
-    /// The model with the worker's own parts in it; before the worker has any, they are the model's.
+    /// Returns the model with the worker's personal layers inserted, or unchanged if the worker has none yet.
     pub fn merge<S: Scalar>(&self, model: &Vector<S>, state: &Vectors<S>) -> Vector<S> {
         let Some(parts) = state.get(OWN) else { return Arc::clone(model) };
         assert_eq!(model.len(), self.length, "personal parts: the model has another length");
@@ -129,7 +129,8 @@ impl Own {
         Arc::new(merged)
     }
 
-    /// Takes the personal parts out of a run, whose end there becomes its start.
+    /// Extracts the trained personal layers from `run`. Their final weights in `run` are reset to the
+    /// starting weights.
     pub fn take<S: Scalar>(&self, run: &mut LocalRun<S>) -> Vector<S> {
         let mut parts = Vec::new();
         for range in self.own.iter() {
@@ -141,8 +142,9 @@ impl Own {
         Arc::new(parts)
     }
 
-    /// The buffers with the worker's own in them, which it trains with. `received`: nothing where all are its own.
-    /// `None`: it has none yet.
+    /// Returns the buffers to train with: `received` with the worker's personal buffers inserted. `received`
+    /// is `None` if every buffer is personal. Returns `None` if there are neither received nor stored
+    /// buffers.
     pub fn merge_buffers<S: Scalar>(
         &self,
         received: Option<&Vector<S>>,
@@ -156,7 +158,8 @@ impl Own {
         Some(Arc::new(merged))
     }
 
-    /// Takes the personal buffers out of a run, which there ends with what was received. `None`: there are none.
+    /// Extracts the personal buffers from `run` and resets them there to the received values. Returns `None`
+    /// if there are no personal buffers.
     pub fn take_buffers<S: Scalar>(
         &self,
         run: &mut LocalRun<S>,
@@ -181,7 +184,7 @@ impl Own {
         name != BUFFERS && vector.len() == self.length
     }
 
-    /// Makes sure that nothing of the personal parts is in an upload.
+    /// Zeroes the personal ranges of every model-sized vector in an upload.
     pub fn blank<S: Scalar>(&self, upload: &mut Vectors<S>) {
         for (_, vector) in upload.iter_mut().filter(|(name, vector)| self.is_of_model(name, vector)) {
             if self.own.iter().any(|range| vector[range.clone()].iter().any(|x| *x != S::ZERO)) {
@@ -191,7 +194,7 @@ impl Own {
     }
 }
 
-/// Places of tensors whose names match a pattern, places of the others, and how many scalars all have.
+/// Returns the ranges of the matching tensors, the ranges of the other tensors, and the total length.
 fn divide(patterns: &[String], tensors: &[(String, usize)]) -> (Ranges, Ranges, usize) {
     let mut own = Vec::new();
     let mut shared = Vec::new();
@@ -205,7 +208,7 @@ fn divide(patterns: &[String], tensors: &[(String, usize)]) -> (Ranges, Ranges, 
     (own.into(), shared.into(), length)
 }
 
-/// Parts that lie end to end, into their places.
+/// Scatters the concatenated values `parts` into `ranges` of `vector`.
 fn put<S: Scalar>(ranges: &Ranges, parts: &[S], vector: &mut [S]) {
     let mut rest = parts;
     for range in ranges.iter() {
@@ -227,7 +230,7 @@ fn extend(ranges: &mut Vec<Range<usize>>, range: Range<usize>) {
     }
 }
 
-/// Whether a name is like a pattern in which `*` stands for any characters.
+/// Returns whether `name` matches `pattern`, where `*` matches any characters.
 fn matches(pattern: &str, name: &str) -> bool {
     let Some((head, tail)) = pattern.split_once('*') else { return pattern == name };
     let Some(rest) = name.strip_prefix(head) else { return false };

@@ -1,4 +1,4 @@
-//! Earlier names of public items, for programs that use them.
+//! Deprecated names and signatures, kept for compatibility with existing callers.
 
 use crate::{
     average::Averages,
@@ -10,10 +10,10 @@ use crate::{
 };
 
 impl Packing {
-    /// [`Packing::for_uploads`] with compressor and feedback in a pair.
+    /// Calls [`Packing::for_uploads`], taking the compressor and the feedback flag as a pair.
     ///
     /// # Errors
-    /// Fails as [`Packing::for_uploads`] does.
+    /// As for [`Packing::for_uploads`].
     #[deprecated(note = "use `Packing::for_uploads`")]
     pub fn new(
         how: (Compressor, bool),
@@ -24,16 +24,16 @@ impl Packing {
     }
 }
 
-/// [`assess_logits`] with the numbers of classes and of most likely ones in a pair.
+/// Calls [`assess_logits`], taking `classes` and `top` as a pair.
 #[deprecated(note = "use `assess_logits`")]
 pub fn read(logits: &[f32], labels: &[u32], sizes: (usize, usize)) -> Assessment {
     assess_logits(logits, labels, sizes.0, sizes.1)
 }
 
-/// [`in_range`] with rule and key in a pair.
+/// Calls [`in_range`], taking the algorithm name and the key as a pair.
 ///
 /// # Errors
-/// Fails as [`in_range`] does.
+/// As for [`in_range`].
 #[deprecated(note = "use `in_range`")]
 pub fn within(
     key: (&'static str, &'static str),

@@ -1,16 +1,17 @@
-//! The integers of one update as secure aggregation sums them up: those that [`crate::fold`] would add for it, and behind
-//! them the scalars that a mean is divided by.
+//! Encodes an update as integers for secure aggregation, and decodes their sum.
 //!
-//! Masks are added to these words, so that nobody can vet them afterwards: whoever makes them checks every value first.
-//! Sums of them have the same bits as those of an [`Accumulator`](crate::fold::Accumulator) that saw each update, and so
-//! have the means and the model that follow.
+//! The encoding is the fixed-point values that [`crate::fold`] would accumulate, followed by three scalars:
 //!
 //! ```text
-//! for each fold its integers │ examples │ examples of whoever tells a loss │ their summed loss
+//! integers of each mean │ examples │ examples if a loss is reported │ loss × examples
 //! ```
 //!
-//! Large models may have sums of 32 bits ([`Bounds`]): half the traffic, and integers that are as much coarser as it takes
-//! for no sum to wrap around. Nothing is clipped for it: an update that does not fit is refused.
+//! Masked integers cannot be validated, so the worker checks every value before masking. Their sum is
+//! bit-identical to that of an [`Accumulator`](crate::fold::Accumulator) that saw each update, and so are the
+//! resulting means and model.
+//!
+//! Large models can use 32-bit sums ([`Bounds`]). This halves the traffic and reduces the precision just
+//! enough that no sum wraps around. An update that does not fit is rejected, not clipped.
 
 use crate::{
     Vectors,
@@ -18,21 +19,21 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Words behind the integers of the folds.
+/// Number of scalars that follow the encoded vectors.
 const SCALARS: usize = 3;
-/// Elements that are checked and encoded while they are in the nearest cache.
+/// Number of elements that are checked and encoded at a time, while they are in cache.
 const BLOCK: usize = 4_096;
-/// Largest number of examples that counts in sums of 32 bits: with it those of the largest round have a sum that fits.
+/// Maximum example weight with 32-bit sums, chosen so that the total weight of the largest round fits.
 pub const NARROW_WEIGHT_MAX: u64 = 1 << 18;
-/// log₂ of the largest sum in 32 bits, which leaves room for the rounding of its parts.
+/// log₂ of the largest 32-bit sum. It leaves headroom for the rounding of each contribution.
 const NARROW_SUM_BITS: i32 = 30;
 
-/// Integers that wrap around: the words of an update, or of a sum.
+/// An encoded update or a sum of encoded updates, as wrapping integers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Integers {
-    /// Integers of 32 bits.
+    /// 32-bit integers.
     Narrow(Vec<i32>),
-    /// Integers of 64 bits.
+    /// 64-bit integers.
     Wide(Vec<i64>),
 }
 
@@ -43,7 +44,7 @@ impl Default for Integers {
 }
 
 impl AsRef<[u8]> for Integers {
-    /// Their bytes as they travel.
+    /// Returns the bytes that are sent.
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Narrow(words) => bytemuck::cast_slice(words),
@@ -53,7 +54,7 @@ impl AsRef<[u8]> for Integers {
 }
 
 impl Integers {
-    /// Number of integers.
+    /// Returns the number of integers.
     pub fn len(&self) -> usize {
         match self {
             Self::Narrow(words) => words.len(),
@@ -61,7 +62,7 @@ impl Integers {
         }
     }
 
-    /// Tells whether there is none.
+    /// Returns whether there are no integers.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -73,7 +74,7 @@ impl Integers {
         }
     }
 
-    /// The same integers in 64 bits.
+    /// Converts the integers to 64 bits.
     pub fn widened(self) -> Vec<i64> {
         match self {
             Self::Narrow(words) => words.into_iter().map(i64::from).collect(),
@@ -82,55 +83,55 @@ impl Integers {
     }
 }
 
-/// Why there are no words for an update, or none that can be its sum.
+/// An error from encoding an update or decoding a sum.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum RingError {
-    /// Not a number, or infinite.
+    /// An element is NaN or infinite.
     #[error("`{name}`[{at}] is {value}, expected a finite number")]
     NotFinite {
         /// Name of the vector.
         name: String,
-        /// Place in the vector.
+        /// Index of the element.
         at: usize,
-        /// Value found.
+        /// Value of the element.
         value: f32,
     },
-    /// Outside of the fixed-point format.
+    /// An element is too large for the fixed-point format.
     #[error("`{name}` has an element of magnitude {magnitude:.4e}, at most {ELEMENT_MAX} fits")]
     Range {
         /// Name of the vector.
         name: String,
-        /// Magnitude after the fold's factor.
+        /// Magnitude of the element after scaling.
         magnitude: f64,
     },
-    /// Beyond the range that a run file sets for sums of 32 bits.
+    /// An element exceeds `secure.range`, the run file's limit for 32-bit sums.
     #[error(
-        "`{name}` has an element beyond `secure.range` = {range:?}; {enough:?} would do, or `secure.bits` = 64"
+        "`{name}` has an element beyond `secure.range` = {range:?}; raise it to {enough:?}, or set `secure.bits` = 64"
     )]
     Bound {
         /// Name of the vector.
         name: String,
-        /// The range.
+        /// The configured range.
         range: f64,
-        /// A range in which the element is.
+        /// A range that would contain the element.
         enough: f64,
     },
-    /// No updates can have this sum: masks are left on it, or somebody has sent what is no update.
+    /// Valid updates cannot produce this sum. Either masks remain in it, or a worker sent invalid data.
     #[error("the sum of {uploads} updates is impossible: word {at} is {value}")]
     Sum {
-        /// Updates in the sum.
+        /// Number of updates in the sum.
         uploads: usize,
-        /// Place of the word.
+        /// Index of the invalid integer.
         at: usize,
-        /// Value of the element.
+        /// Value of the invalid integer.
         value: i64,
     },
 }
 
-/// Number of words for an update of vectors of these names and lengths.
+/// Returns the number of integers that encode an update whose vectors have the names and lengths in `shapes`.
 ///
 /// # Panics
-/// If a fold reads a vector that is not among them.
+/// If a mean reads a vector that is not in `shapes`.
 pub fn length(folds: &[Fold], shapes: &[(&'static str, usize)]) -> usize {
     folds.iter().map(|fold| length_of(fold, shapes)).sum::<usize>() + SCALARS
 }
@@ -140,34 +141,37 @@ fn length_of(fold: &Fold, shapes: &[(&'static str, usize)]) -> usize {
     found.expect("a fold reads what its rule uploads").1
 }
 
-/// Rule by which elements become integers: the same for all members of a round.
+/// The integer encoding of updates. All members of a round must use the same one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Ring {
-    /// 64 bits: the integers of [`crate::fold`].
+    /// 64-bit integers, in the format of [`crate::fold`].
     Wide,
-    /// 32 bits, of which as many are behind the point as the bounds allow.
+    /// 32-bit integers, with as many fractional bits as the bounds allow.
     Narrow(Bounds),
 }
 
-/// Bounds with which the sum of a round's updates fits into 32 bits.
+/// Limits that guarantee that the sum of a round's updates fits in 32 bits.
 ///
-/// With `f = 30 − ⌈log₂(members · range · weight)⌉` bits behind the point all contributions together are at most 2³⁰.
-/// Rounding adds at most ½ to each, so 2¹¹ for [`UPLOADS_MAX`](crate::fold::UPLOADS_MAX) of them: no sum reaches 2³¹.
+/// With `f = 30 − ⌈log₂(members · range · weight)⌉` fractional bits, the contributions total at most 2³⁰.
+/// Rounding adds at most ½ to each, or 2¹¹ for [`UPLOADS_MAX`](crate::fold::UPLOADS_MAX) contributions, so no
+/// sum reaches 2³¹.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Bounds {
-    /// Members of the round: there are no more updates.
+    /// Number of members in the round, which bounds the number of updates.
     pub members: usize,
-    /// Largest magnitude of an element after its fold's factor, at most [`ELEMENT_MAX`].
+    /// Maximum magnitude of an element after scaling, at most [`ELEMENT_MAX`].
     pub range: f64,
-    /// Largest number of examples by which an update counts, at most [`NARROW_WEIGHT_MAX`].
+    /// Maximum example weight of one update, at most [`NARROW_WEIGHT_MAX`].
     pub weight: u64,
 }
 
 impl Bounds {
-    /// Bits behind the point with which so many values of at most that magnitude have a sum of at most 2³⁰.
+    /// Returns the number of fractional bits at which `members` values of up to `magnitude` sum to at most
+    /// 2³⁰.
     fn fraction_bits(&self, magnitude: f64) -> i32 {
         let bits = (self.members as f64 * magnitude).to_bits();
-        // ⌈log₂⌉ from the float's own exponent: workers and coordinator must agree, whatever their logarithms do.
+        // Read ⌈log₂⌉ from the float's exponent, so that workers and coordinator agree even if their `log2`
+        // differs.
         let exponent = (bits >> (f64::MANTISSA_DIGITS - 1)) as i32 - (f64::MAX_EXP - 1);
         let is_power_of_two = bits << (64 - (f64::MANTISSA_DIGITS - 1)) == 0;
         NARROW_SUM_BITS - exponent - i32::from(!is_power_of_two)
@@ -175,14 +179,14 @@ impl Bounds {
 }
 
 impl Ring {
-    /// Words of an update, whose vectors of those names and lengths lie end to end in `values`. `loss`: its mean training
-    /// loss.
+    /// Encodes an update. `values` is the concatenation of the vectors listed in `shapes`, and `loss` is the
+    /// mean training loss.
     ///
     /// # Errors
-    /// Fails if a value is not finite or does not fit.
+    /// If a value is not finite or is out of range.
     ///
     /// # Panics
-    /// Panics if a fold reads a vector that is not among the shapes, or `values` is shorter than all of them.
+    /// If a mean reads a vector that is not in `shapes`, or `values` is too short.
     pub fn encode(
         &self,
         folds: &[Fold],
@@ -195,7 +199,7 @@ impl Ring {
         let scalars = self.scalars(facts.examples, loss);
         Ok(match self {
             Self::Wide => Integers::Wide(self.words(folds, shapes, values, &facts, scalars, |word| word)?),
-            // The bounds were checked.
+            // The cast to `i32` is safe because `words` checks the bounds.
             Self::Narrow(_) => {
                 Integers::Narrow(self.words(folds, shapes, values, &facts, scalars, |word| word as i32)?)
             }
@@ -228,7 +232,8 @@ impl Ring {
         Ok(words)
     }
 
-    /// Examples, those of whoever tells a loss, and their summed loss.
+    /// Returns the trailing scalars: the example count, the count again if a loss is reported, and the
+    /// weighted loss.
     fn scalars(&self, examples: u64, loss: Option<f64>) -> [i64; SCALARS] {
         let examples = examples as i64;
         match loss.filter(|loss| loss.abs() <= self.loss_max()) {
@@ -237,7 +242,7 @@ impl Ring {
         }
     }
 
-    /// `largest`: magnitude of the vector's largest element.
+    /// Validates that a vector is finite and in range. `largest` is the magnitude of its largest element.
     fn check(&self, name: &str, vector: &[f32], largest: f32, factor: f64) -> Result<(), RingError> {
         if !largest.is_finite() {
             let at = vector.iter().position(|value| !value.is_finite()).unwrap_or_default();
@@ -247,7 +252,7 @@ impl Ring {
         match self {
             _ if magnitude > ELEMENT_MAX => Err(RingError::Range { name: name.into(), magnitude }),
             Self::Narrow(Bounds { range, .. }) if magnitude > *range => {
-                // A power of two tells less of the update.
+                // Rounding up to a power of two reveals less about the update.
                 let enough = 2.0_f64.powi(magnitude.log2().ceil() as i32);
                 Err(RingError::Bound { name: name.into(), range: *range, enough })
             }
@@ -262,7 +267,7 @@ impl Ring {
         }
     }
 
-    /// Bits behind the point of a fold's integers.
+    /// Returns the number of fractional bits in the integers of one mean.
     fn fraction_bits(&self, fold: &Fold) -> i32 {
         let Self::Narrow(bounds) = self else { return fold.fraction_bits() };
         let weight = match fold.weighting {
@@ -272,7 +277,7 @@ impl Ring {
         bounds.fraction_bits(bounds.range * weight).min(fold.fraction_bits())
     }
 
-    /// Largest loss that is told: a larger one would leave the budget of a word.
+    /// Returns the largest loss that is reported. A larger loss could overflow the sum.
     fn loss_max(&self) -> f64 {
         match self {
             Self::Wide => 1024.0,
@@ -289,13 +294,13 @@ impl Ring {
         }
     }
 
-    /// Means of so many updates, by the names that the folds give them, from the sum of their words.
+    /// Decodes the sum of `uploads` encoded updates into the named means and the totals.
     ///
     /// # Errors
-    /// Fails if no updates can have that sum.
+    /// If valid updates cannot produce this sum.
     ///
     /// # Panics
-    /// Panics if the sum has another length than [`length`] gives.
+    /// If the sum's length differs from [`length`].
     pub fn decode(
         &self,
         folds: &[Fold],
@@ -328,14 +333,14 @@ impl Ring {
         Ok((means, Totals { examples: examples as u64, train_loss }))
     }
 
-    /// Finds a word that no sum of so many updates has.
+    /// Returns the index of an integer that is too large to be a sum of `uploads` valid updates.
     fn impossible(&self, sum: &Integers, uploads: usize) -> Option<usize> {
         match (self, sum) {
             (Self::Narrow(bounds), Integers::Narrow(sum)) => {
-                // One more for the rounding, and one for the division here.
+                // Add 1 for the rounding of a contribution and 1 for the integer division.
                 let most = uploads as i64 * ((1 << NARROW_SUM_BITS) / bounds.members as i64 + 2);
                 let exceeds = |word: &i32| word.unsigned_abs() > u32::try_from(most).unwrap_or(u32::MAX);
-                // Without a branch for each word.
+                // Scan without branching first, since almost every sum is valid.
                 let is_suspect = sum.iter().fold(false, |found, word| found | exceeds(word));
                 is_suspect.then(|| sum.iter().position(exceeds))?
             }
@@ -345,8 +350,8 @@ impl Ring {
     }
 }
 
-/// The mean of each fold from the words of a sum. Means of 32 bits take the memory of their words, which saves a large
-/// model the faults of fresh pages.
+/// Converts a sum into the named means. A 32-bit sum's memory is reused for the means, which avoids page
+/// faults for large models.
 fn means<W>(
     folds: &[Fold],
     shapes: &[(&'static str, usize)],
@@ -364,22 +369,23 @@ fn means<W>(
     folds.iter().zip(sums).map(mean).collect()
 }
 
-/// Bits of the largest magnitude: those of magnitudes are in order, and what is not finite is above the rest.
+/// Returns the bit pattern of the largest magnitude. Magnitudes order like their bit patterns, and non-finite
+/// values come last.
 fn magnitude(block: &[f32]) -> u32 {
     let bits = |value: &f32| value.abs().to_bits().cast_signed();
     block.iter().map(bits).fold(0, i32::max).cast_unsigned()
 }
 
-/// The scalars of a sum.
+/// The scalar totals decoded from a sum.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Totals {
-    /// Training examples of all updates.
+    /// Total number of training examples over all updates.
     pub examples: u64,
-    /// Mean training loss of an example, if anybody has told one.
+    /// Mean training loss per example, if any worker reported a loss.
     pub train_loss: Option<f64>,
 }
 
-/// Divides words into vectors of these lengths. The first one keeps the memory.
+/// Splits `words` into vectors of the given lengths. The first vector reuses the allocation.
 fn divide<W>(mut words: Vec<W>, lengths: impl DoubleEndedIterator<Item = usize>) -> Vec<Vec<W>> {
     let mut parts = Vec::new();
     for length in lengths.rev() {
@@ -466,13 +472,13 @@ mod tests {
         Ring::Narrow(Bounds { members, range, weight })
     }
 
-    /// Means and totals of a sum of updates.
+    /// Encodes and sums the updates, and returns the decoded means and totals.
     fn summed(ring: Ring, updates: &[([f32; 4], u64)]) -> (Vectors, Totals) {
         let mut sum = vec![0_i32; length(&folds(), &SHAPES)];
         for (values, examples) in updates {
             let words = ring.encode(&folds(), &SHAPES, values, &facts(*examples), Some(1.5)).unwrap();
             let Integers::Narrow(words) = words else { panic!("{words:?}") };
-            // Not `wrapping_add`: a sum that does not fit ends the test.
+            // Use `checked_add` so that an overflow fails the test.
             sum.iter_mut().zip(words).for_each(|(sum, word)| *sum = sum.checked_add(word).unwrap());
         }
         ring.decode(&folds(), &SHAPES, Integers::Narrow(sum), updates.len()).unwrap()
@@ -484,7 +490,7 @@ mod tests {
             for range in [1e-3, 0.3, 1.0, 7.5, ELEMENT_MAX] {
                 for weight in [1, 999, NARROW_WEIGHT_MAX] {
                     for sign in [1.0, -1.0] {
-                        // One step for each update.
+                        // Each update has one local step.
                         let update = ([sign * range as f32 * 0.999_999; 4], weight / 3 * 3 + 3);
                         let (means, totals) = summed(narrow(members, range, weight), &vec![update; members]);
                         let mean = means["steps"][0];
@@ -506,7 +512,7 @@ mod tests {
             seen[1].accumulate(&values[3..], &facts(*examples));
         }
         let (means, totals) = summed(narrow(3, 1.0, 20), &updates);
-        // Uniform weights have 43 bits behind the point, which only such values need not.
+        // Uniform weights normally use 43 fractional bits. These values are exact with fewer.
         assert_eq!(means, means_of(seen));
         assert_eq!(totals, Totals { examples: 25, train_loss: Some(1.5) });
     }

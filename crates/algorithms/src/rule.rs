@@ -1,6 +1,8 @@
-//! A federated algorithm: a plan for the local step, an upload and a next client state from a finished local
-//! run, and a move of the server state by the aggregate. One file of [`crate::rules`] holds both sides of one
-//! algorithm, so that they cannot disagree.
+//! The [`Algorithm`] trait and its registry.
+//!
+//! An algorithm plans the local steps, turns a finished local run into an upload and the next client state,
+//! and updates the server state from the aggregate. Each file in [`crate::rules`] defines both the worker
+//! side and the server side, so that they cannot disagree.
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::within;
@@ -18,26 +20,26 @@ use crate::{
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
-/// Hyper-parameters by name, as the run file gives them under `[algorithm]`.
+/// Hyperparameters by name, from the `[algorithm]` table of a run file.
 pub type Params = serde_json::Map<String, serde_json::Value>;
 
-/// One row of the registry.
+/// An entry in the algorithm registry.
 #[derive(Debug, Clone, Copy)]
 pub struct Rule {
-    /// `kind` in a run file.
+    /// The `kind` that selects the algorithm in a run file.
     pub name: &'static str,
-    /// The paper.
+    /// Citation of the algorithm's paper.
     pub citation: &'static str,
-    /// Builds the algorithm, or says which key is wrong.
+    /// Builds the algorithm, or returns an error that names the invalid key.
     pub make: Maker<f32>,
     /// Builds the algorithm in `f64`.
     pub make_f64: Maker<f64>,
-    /// The documented defaults, as a run file would give them.
+    /// Returns the default hyperparameters, in run file form.
     pub defaults: fn() -> Params,
 }
 
 impl Rule {
-    /// The row of an algorithm that is its own configuration; it lacks the citation.
+    /// Creates the entry for an algorithm whose type is also its configuration. The citation is left empty.
     pub const fn of<A: Settings + Algorithm<f32> + Algorithm<f64> + 'static>() -> Self {
         Self {
             name: A::NAME,
@@ -49,12 +51,12 @@ impl Rule {
     }
 }
 
-/// The keys of an algorithm under `[algorithm]`, with their defaults.
+/// An algorithm's hyperparameters under `[algorithm]`, with their defaults.
 pub trait Settings: Default + Serialize + DeserializeOwned {
-    /// `kind` in a run file.
+    /// The `kind` that selects the algorithm in a run file.
     const NAME: &'static str;
 
-    /// Checks the range of every key.
+    /// Validates the range of every hyperparameter.
     fn check(&self) -> Result<(), ParamError>;
 }
 
@@ -66,45 +68,45 @@ fn build<A: Settings + Algorithm<S> + 'static, S: Scalar>(
     Ok(Box::new(settings))
 }
 
-/// Why an algorithm cannot be built from a run file.
+/// An error from building an algorithm from a run file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParamError {
-    /// No rule of that name.
+    /// No algorithm has this name.
     #[error("unknown algorithm `{name}`, expected one of {known}")]
     Unknown {
-        /// The name asked for.
+        /// The requested name.
         name: String,
-        /// Every name there is.
+        /// Comma-separated names of all algorithms.
         known: String,
     },
     /// A key is unknown or its value has the wrong type.
     #[error("algorithm `{rule}`: {detail}")]
     Key {
-        /// The rule.
+        /// Name of the algorithm.
         rule: &'static str,
-        /// The error that serde found.
+        /// Description of the problem, usually from serde.
         detail: String,
     },
-    /// A value is out of its range.
+    /// A value is out of range.
     #[error("algorithm `{rule}`: `{key}` is {value}, expected {expected}")]
     Range {
-        /// The rule.
+        /// Name of the algorithm.
         rule: &'static str,
-        /// The key.
+        /// Name of the hyperparameter.
         key: &'static str,
-        /// The value given.
+        /// The configured value.
         value: String,
-        /// The values allowed.
+        /// Description of the allowed values.
         expected: &'static str,
     },
 }
 
-/// Builds the algorithm of that name.
+/// Builds the algorithm called `name`.
 pub fn make(name: &str, params: &Params) -> Result<Box<dyn Algorithm>, ParamError> {
     make_as(name, params)
 }
 
-/// Builds the algorithm of that name for vectors of any number type.
+/// Builds the algorithm called `name` for the scalar type `S`.
 pub fn make_as<S: Scalar>(name: &str, params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError> {
     if name == own::NAME {
         return own::build(params);
@@ -119,15 +121,15 @@ pub fn make_as<S: Scalar>(name: &str, params: &Params) -> Result<Box<dyn Algorit
     )
 }
 
-/// Builds the algorithm that another one wraps: one of the program's. Somebody's own would go unseen there, since owners
-/// of workers are asked by the `kind` of a run.
+/// Builds the algorithm that a wrapper wraps, which must be built in. Site owners approve runs by their
+/// `kind`, so a wrapped custom algorithm would bypass that approval.
 pub(crate) fn make_base<S: Scalar>(
     wrapper: &'static str,
     base: &str,
     params: &Params,
 ) -> Result<Box<dyn Algorithm<S>>, ParamError> {
     if base == own::NAME {
-        let expected = "one of the program's algorithms";
+        let expected = "a built-in algorithm";
         return Err(ParamError::Range { rule: wrapper, key: "base", value: base.to_owned(), expected });
     }
     make_as(base, params)
@@ -142,13 +144,13 @@ pub(crate) fn wrapper_defaults(base: &str, config: &impl Serialize) -> Params {
     params
 }
 
-/// The rule's own configuration struct from the run file's keys; unknown keys are errors.
+/// Parses a run file's parameters into an algorithm's configuration struct. Unknown keys are errors.
 pub fn parse<C: DeserializeOwned>(rule: &'static str, params: &Params) -> Result<C, ParamError> {
     serde_json::from_value(serde_json::Value::Object(params.clone()))
         .map_err(|error| ParamError::Key { rule, detail: error.to_string() })
 }
 
-/// The keys of a configuration struct, for [`Rule::defaults`].
+/// Converts a configuration struct to parameters, for [`Rule::defaults`].
 pub fn params_of<C: Serialize>(config: &C) -> Params {
     match serde_json::to_value(config) {
         Ok(serde_json::Value::Object(map)) => map,
@@ -156,22 +158,22 @@ pub fn params_of<C: Serialize>(config: &C) -> Params {
     }
 }
 
-/// Checks that a hyper-parameter, as an `f32`, is finite and at least 0.
+/// Validates that a hyperparameter, as an `f32`, is finite and at least 0.
 pub fn non_negative(rule: &'static str, key: &'static str, value: f64) -> Result<(), ParamError> {
     in_range(rule, key, value, |value| value >= 0.0, "a finite number of at least 0")
 }
 
-/// Checks that a hyper-parameter, as an `f32`, is finite and above 0.
+/// Validates that a hyperparameter, as an `f32`, is finite and above 0.
 pub fn positive(rule: &'static str, key: &'static str, value: f64) -> Result<(), ParamError> {
     in_range(rule, key, value, |value| value > 0.0, "a finite number above 0")
 }
 
-/// Checks that a hyper-parameter, as an `f32`, is a factor of an exponential average.
+/// Validates that a hyperparameter, as an `f32`, is a decay rate in `[0, 1)`.
 pub fn decay(rule: &'static str, key: &'static str, value: f64) -> Result<(), ParamError> {
     in_range(rule, key, value, |value| (0.0..1.0).contains(&value), "at least 0 and below 1")
 }
 
-/// Checks that a hyper-parameter, as an `f32`, is finite and satisfies `holds`.
+/// Validates that a hyperparameter, as an `f32`, is finite and satisfies `holds`.
 pub fn in_range(
     rule: &'static str,
     key: &'static str,
@@ -185,45 +187,46 @@ pub fn in_range(
     Err(ParamError::Range { rule, key, value: value.to_string(), expected })
 }
 
-/// The finished local run of one worker in one round.
+/// The result of one worker's local training in one round.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LocalRun<S = f32> {
     /// The weights before the first step, length `d`: the received model plus the plan's offset.
     pub start: Vector<S>,
     /// The weights after the last local step, length `d`.
     pub end: Vec<S>,
-    /// Local steps taken, `K_i`.
+    /// Number of local steps taken, `K_i`.
     pub steps: u32,
-    /// Sum of the weights with which their gradients count: `K_i`, and more with momentum.
+    /// Effective number of steps, which is the total weight of all gradients. It is `K_i` for plain SGD and
+    /// larger with momentum.
     pub reach: f64,
     /// Learning rate of the round, `η_t`.
     pub lr: S,
-    /// Vectors that the plan's probe and update end with, each of length `d`.
+    /// Final state vectors of the plan's probe and optimiser, each of length `d`.
     pub carried: Vectors<S>,
     /// Mean loss over the worker's examples at `start`, if the plan asked for it.
     pub start_loss: Option<f64>,
-    /// End of the personal run, if there was one; length `d`.
+    /// Final weights of the personal model, of length `d`, if one was trained.
     pub personal: Option<Vector<S>>,
 }
 
 impl<S: Scalar> LocalRun<S> {
-    /// A run by a plan that carries nothing.
+    /// Creates the result of plain SGD steps, without additional state.
     pub fn new(start: Vector<S>, end: Vec<S>, steps: u32, lr: S) -> Self {
         let reach = f64::from(steps);
         Self { start, end, steps, reach, lr, carried: Vectors::new(), start_loss: None, personal: None }
     }
 
-    /// Steps and learning rate of plain SGD that lead as far, for [`Algorithm::realign`].
+    /// Returns the step count and learning rate of the equivalent plain SGD run, for [`Algorithm::realign`].
     pub fn plain_steps(&self) -> (u32, S) {
         let longer = self.reach / f64::from(self.steps.max(1));
-        // Plain steps keep their learning rate to the last bit.
+        // Without momentum, return the learning rate unchanged to avoid rounding it.
         (
             self.steps,
             if self.reach == f64::from(self.steps) { self.lr } else { S::of(self.lr.wide() * longer) },
         )
     }
 
-    /// `Δ_i = w_{i,K} − w_{i,0}`, in the place of the end model.
+    /// Returns the local change `Δ_i = w_{i,K} − w_{i,0}`, reusing the memory of the final weights.
     pub fn into_delta(self) -> Vec<S> {
         let mut delta = self.end;
         crate::axpy(&mut delta, -S::ONE, &self.start);
@@ -231,125 +234,131 @@ impl<S: Scalar> LocalRun<S> {
     }
 }
 
-/// The upload of a worker, and the state that it will keep once the coordinator has confirmed the round.
+/// A worker's upload, and the client state to store once the coordinator confirms the round.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Finished<S = f32> {
-    /// Vectors to upload, of the names and lengths of [`Algorithm::upload`].
+    /// The vectors to upload, with the names and lengths given by [`Algorithm::upload`].
     pub upload: Vectors<S>,
-    /// The whole next client state.
+    /// The complete next client state.
     pub next: Vectors<S>,
 }
 
-/// Facts of a closed round that a server rule may use.
+/// Metadata of a closed round, for use in the server update.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RoundFacts {
-    /// Updates counted, `|S_t|`.
+    /// Number of aggregated updates, `|S_t|`.
     pub included: usize,
-    /// Workers that have ever been members of the run, `N`, with this round's newcomers.
+    /// Number of workers that have ever been members of the run, `N`, including this round's new workers.
     pub population: usize,
-    /// `N` at the end of the previous round; newcomers bring client state zero, so server vectors
-    /// that are means over `N` shrink by the ratio.
+    /// `N` at the end of the previous round. New workers start with zero client state, so server vectors that
+    /// are means over all workers must be rescaled.
     pub population_before: usize,
 }
 
 impl RoundFacts {
-    /// `q = |S_t| / N`.
+    /// Returns the participation rate `q = |S_t| / N`.
     pub fn share<S: Scalar>(&self) -> S {
         S::of(self.included as f64) / S::of(self.population.max(1) as f64)
     }
 
-    /// `N_before / N`, the factor on means over all clients when newcomers joined.
+    /// Returns `N_before / N`, the factor that rescales a mean over all workers after new workers join.
     pub fn growth<S: Scalar>(&self) -> S {
         S::of(self.population_before.min(self.population) as f64) / S::of(self.population.max(1) as f64)
     }
 }
 
-/// A federated algorithm: both sides of it. Pure: equal input, equal output.
+/// The worker side and the server side of a federated algorithm. Every method must be deterministic and free
+/// of side effects.
 pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
-    /// The algorithm that this one wraps: it answers for every method that the wrapper leaves out.
+    /// Returns the algorithm that this one wraps, if any. Methods that a wrapper does not override delegate
+    /// to it.
     fn base(&self) -> Option<&dyn Algorithm<S>> {
         None
     }
-    /// Server vectors besides the model, of the length that [`Self::length_of`] says.
+    /// Returns the names of the server vectors other than the model. [`Self::length_of`] gives their lengths.
     fn server_vectors(&self) -> &'static [&'static str] {
         self.base().map_or(&[], Algorithm::server_vectors)
     }
-    /// Value of every element of a server vector before the first round.
+    /// Returns the initial value of every element of a server vector.
     fn initial(&self, server_vector: &str) -> S {
         self.base().map_or(S::ZERO, |base| base.initial(server_vector))
     }
-    /// Scalars of a server vector, for a model of `d` of them.
+    /// Returns the length of a server vector for a model of `d` parameters.
     fn length_of(&self, server_vector: &str, d: usize) -> usize {
         self.base().map_or(d, |base| base.length_of(server_vector, d))
     }
-    /// Server vectors that workers receive with the model.
+    /// Returns the names of the server vectors that workers receive with the model.
     fn down(&self) -> &'static [&'static str] {
         self.base().map_or(&[], Algorithm::down)
     }
-    /// Server vectors that a worker that was counted before receives a second time, as they were after
-    /// the last round that counted it: (server vector, name under which it is received).
+    /// Returns the server vectors of which a returning worker also receives an older copy, from just after
+    /// the last round that aggregated its update. Each pair is (server vector, name of the older copy).
     fn recalled(&self) -> &'static [(&'static str, &'static str)] {
         self.base().map_or(&[], Algorithm::recalled)
     }
-    /// Whether workers keep state between rounds, which must then survive restarts.
+    /// Returns whether workers keep state between rounds. Such state must survive restarts.
     fn has_client_state(&self) -> bool {
         self.base().is_some_and(Algorithm::has_client_state)
     }
-    /// Names of server vectors that are, at any time, the mean of the client vectors of the same name
-    /// over all members: an update counted on one side only would break that for ever.
+    /// Returns the server vectors that must always equal the mean, over all members, of the client vectors
+    /// with the same name. An update that only one side applies would break this invariant permanently.
     fn mirrored(&self) -> &'static [&'static str] {
         self.base().map_or(&[], Algorithm::mirrored)
     }
-    /// Whether the rule is right only when every worker takes part in every round.
+    /// Returns whether the algorithm requires full participation in every round.
     fn needs_everyone(&self) -> bool {
         self.base().is_some_and(Algorithm::needs_everyone)
     }
-    /// Names and lengths of the vectors in an upload, in name order, for a model of `d` scalars. A
+    /// Returns the names and lengths of the uploaded vectors, in name order, for a model of `d` parameters. A
     /// scalar is a vector of length 1.
     fn upload(&self, d: usize) -> Vec<(&'static str, usize)> {
         self.base().map_or_else(|| vec![("delta", d)], |base| base.upload(d))
     }
-    /// Means that the coordinator accumulates out of the uploads.
+    /// Returns the means that the coordinator accumulates from the uploads.
     fn folds(&self) -> Vec<Fold>;
-    /// How a local step differs from plain SGD in this round; by default not at all.
+    /// Returns how this round's local steps differ from plain SGD. The default is plain SGD.
     fn plan(&self, down: &Vectors<S>, state: &Vectors<S>) -> LocalPlan<S> {
         self.base().map_or_else(LocalPlan::default, |base| base.plan(down, state))
     }
-    /// The run that a worker does for itself alone in a round, before the shared one; its end is handed to
-    /// [`Self::finish`].
+    /// Returns the plan for personal training, which runs before the shared training in each round. Its final
+    /// weights are passed to [`Self::finish`].
     fn personal(&self, down: &Vectors<S>, state: &Vectors<S>) -> Option<PersonalPlan<S>> {
         self.base()?.personal(down, state)
     }
-    /// Length and learning rate of the personal run; `None`: the rule knows no such run.
+    /// Returns the length and learning rate of personal training, or `None` if the algorithm has none.
     fn effort(&self) -> Option<Effort> {
         self.base()?.effort()
     }
-    /// The model that a worker uses itself, from the shared one and its client state; `None`: it has none yet,
-    /// or the rule knows no personal models.
+    /// Builds a worker's personal model from the shared model and its client state. Returns `None` if the
+    /// worker has none yet or the algorithm does not personalise.
     fn personal_model(&self, model: &Vector<S>, state: &Vectors<S>) -> Option<Vector<S>> {
         self.base()?.personal_model(model, state)
     }
-    /// Upload and next client state; by default the local change, and none.
+    /// Computes the upload and the next client state. The default uploads the local change and keeps no
+    /// state.
     fn finish(&self, run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
         match self.base() {
             Some(base) => base.finish(run, down, state),
             None => upload_delta(run),
         }
     }
-    /// Brings the next client state in line with what the coordinator reads where that is not what was
-    /// uploaded: `error` is what it reads minus what [`Self::finish`] gave, by uploaded vector. Rules whose
-    /// two sides must agree add it to what they keep of the upload. `(K_i, η_t)` are the local run's.
+    /// Corrects the next client state when the coordinator decodes something other than the original upload,
+    /// as with lossy compression.
+    ///
+    /// For each uploaded vector, `error` is the decoded value minus the output of [`Self::finish`].
+    /// Algorithms whose client and server states must agree add it to the state that they derived from the
+    /// upload. `run` is `(K_i, η_t)` of the local run.
     fn realign(&self, next: &mut Vectors<S>, error: &Vectors<S>, run: (u32, S)) {
         if let Some(base) = self.base() {
             base.realign(next, error, run);
         }
     }
-    /// Whether [`Self::keep`] takes the place of [`Self::realign`].
+    /// Returns whether the algorithm uses [`Self::keep`] instead of [`Self::realign`].
     fn keeps_what_is_read(&self) -> bool {
         self.base().is_some_and(Algorithm::keeps_what_is_read)
     }
-    /// The next client state from what the coordinator reads, where that is not what was uploaded; `None`: the rule
-    /// has [`Self::realign`].
+    /// Recomputes the next client state from `read`, the upload as the coordinator decodes it. Returns `None`
+    /// if the algorithm uses [`Self::realign`] instead.
     fn keep(
         &self,
         run: &LocalRun<S>,
@@ -359,19 +368,20 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
     ) -> Option<Vectors<S>> {
         self.base()?.keep(run, read, down, state)
     }
-    /// Says how the model's vector is made of tensors; called once, where the server state is moved. Rules that
-    /// treat a model as one vector have no use for it.
+    /// Provides the shapes of the model's tensors. It is called once, on the side that updates the server
+    /// state. Algorithms that treat the model as a flat vector ignore it.
     fn lay_out(&mut self, _shapes: &[Vec<usize>]) {}
-    /// Name under which [`Self::apply`] leaves, beside the model, a shorter vector from which the model can
-    /// be made again; it does so where such a vector exists, and only if it knows the layout.
+    /// Returns the name of the server vector in which [`Self::apply`] stores a compact encoding of the model.
+    /// That vector is present only if the encoding is shorter than the model and the tensor shapes are known.
     fn packed(&self) -> Option<&'static str> {
         self.base()?.packed()
     }
-    /// The model from its packed vector, to the bit; `None` if it is not of this layout.
+    /// Rebuilds the model bit for bit from its compact encoding. Returns `None` if the encoding does not
+    /// match `shapes`.
     fn unpack(&self, packed: &[S], shapes: &[Vec<usize>]) -> Option<Vec<S>> {
         self.base()?.unpack(packed, shapes)
     }
-    /// Moves the server state by the means of the folds.
+    /// Updates the server state from the round's means.
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts);
     /// Returns whether [`Self::apply`] changes only the model, and computes each parameter from that parameter and the
     /// same element of a single mean. The caller may then apply the algorithm to one slice of the model at a time.
@@ -382,7 +392,7 @@ pub trait Algorithm<S: Scalar = f32>: Send + Sync + std::fmt::Debug {
     }
 }
 
-/// The server's vectors before the first round, from the initial model.
+/// Creates the server vectors for the first round from the initial model.
 pub fn fresh_server<S: Scalar>(algorithm: &dyn Algorithm<S>, model: Vector<S>) -> Vectors<S> {
     let d = model.len();
     let fill = |name: &&'static str| {

@@ -1,5 +1,5 @@
-//! The number type of a vector. Runs use `f32`; the same code in `f64` is compared with the reference
-//! to 1e-9, where `f32` would hide a small mistake in a formula.
+//! The element type of vectors. Runs use `f32`. Tests run the same code in `f64` and compare it with the
+//! reference to 1e-9, because `f32` rounding would hide small errors in a formula.
 
 use crate::local::{LocalPlan, StepSize, step_of};
 use crate::rule::{Algorithm, ParamError, Params, Rule};
@@ -8,10 +8,10 @@ use std::{
     ops::{Add, AddAssign, Div, Mul, MulAssign, Neg, Sub, SubAssign},
 };
 
-/// Builds an algorithm from the keys of a run file.
+/// A function that builds an algorithm from a run file's parameters.
 pub type Maker<S> = fn(&Params) -> Result<Box<dyn Algorithm<S>>, ParamError>;
 
-/// `f32` or `f64`.
+/// A floating-point element type: `f32` or `f64`.
 pub trait Scalar:
     Copy
     + Default
@@ -29,22 +29,22 @@ pub trait Scalar:
     + SubAssign
     + MulAssign
 {
-    /// 0.
+    /// The value 0.
     const ZERO: Self;
-    /// 1.
+    /// The value 1.
     const ONE: Self;
 
-    /// The nearest number of this type.
+    /// Converts `value` to the nearest number of this type.
     fn of(value: f64) -> Self;
-    /// The number, exactly.
+    /// Converts the number to `f64` without loss.
     fn wide(self) -> f64;
-    /// The square root.
+    /// Returns the square root.
     #[must_use]
     fn sqrt(self) -> Self;
-    /// How the rule builds its algorithm for this type.
+    /// Returns the registry entry's constructor for this scalar type.
     fn maker(rule: &Rule) -> Maker<Self>;
-    /// [`crate::local::step`], compiled here: code that is generic is compiled where it is used, there perhaps
-    /// without vectors.
+    /// Calls [`crate::local::step`] through a non-generic function, so that it is compiled in this crate.
+    /// Generic code is compiled in the calling crate, which may not vectorise it.
     fn step(w: &mut [Self], grad: &mut [Self], start: &[Self], plan: &LocalPlan<Self>, size: &StepSize<Self>);
 }
 

@@ -1,63 +1,66 @@
-//! Learning rates and batch sizes over rounds, as pure functions of the round: a restart gives the same.
+//! Learning rate and batch size schedules. They are pure functions of the round number, so restarts do not
+//! affect them.
 
 use serde::{Deserialize, Serialize};
 
-/// Why a schedule of the learning rate or of the mini-batch is none.
+/// An invalid learning rate or batch size schedule.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ScheduleError {
-    /// A key is out of its range.
+    /// A setting is out of range.
     #[error("`{key}` is {value}, expected {expected}")]
     Range {
-        /// The key.
+        /// Name of the setting.
         key: &'static str,
-        /// Value of the key.
+        /// The configured value.
         value: f64,
-        /// Range of the key, in words.
+        /// Description of the allowed values.
         expected: &'static str,
     },
-    /// The largest mini-batch is smaller than the first.
+    /// The maximum batch size is below the initial batch size.
     #[error("`max` is {max}, expected at least the first batch of {first}")]
     Max {
-        /// Examples in the largest mini-batch.
+        /// The maximum batch size.
         max: usize,
-        /// Examples in the first.
+        /// The initial batch size.
         first: usize,
     },
 }
 
-/// The factor on the first learning rate.
+/// A learning rate schedule: the factor on the initial learning rate in round t.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Schedule {
-    /// 1.
+    /// A constant learning rate.
     Constant {},
-    /// `decay^t`.
+    /// Multiplies the learning rate by `decay^t`.
     Exponential {
-        /// Above 0 and at most 1.
+        /// Decay factor per round, above 0 and at most 1.
         decay: f64,
     },
-    /// `factor^⌊t / every⌋`.
+    /// Multiplies the learning rate by `factor^⌊t / every⌋`.
     Step {
-        /// Rounds between steps, at least 1.
+        /// Rounds between reductions, at least 1.
         every: u64,
-        /// Above 0 and at most 1.
+        /// Factor applied at each reduction, above 0 and at most 1.
         factor: f64,
     },
-    /// `1 / (1 + rate · t)`; with a rate of 1 the stage-wise `1/(t + 1)`.
+    /// Multiplies the learning rate by `1 / (1 + rate · t)`. A rate of 1 gives the stage-wise schedule
+    /// `1/(t + 1)`.
     Inverse {
-        /// At least 0.
+        /// Decay rate, at least 0.
         rate: f64,
     },
-    /// `1 / √(1 + t)`.
+    /// Multiplies the learning rate by `1 / √(1 + t)`.
     InverseRoot {},
-    /// `(1 − t/T)^power` over T rounds.
+    /// Multiplies the learning rate by `(1 − t/T)^power`, where T is the number of rounds.
     Polynomial {
-        /// At least 0; 1 is linear.
+        /// Exponent, at least 0. A value of 1 gives linear decay.
         power: f64,
     },
-    /// Half a cosine from 1 to `floor` over T rounds (Loshchilov and Hutter 2017, arXiv:1608.03983).
+    /// Cosine annealing from a factor of 1 to `floor` over the run (Loshchilov and Hutter 2017,
+    /// arXiv:1608.03983).
     Cosine {
-        /// 0 to 1.
+        /// Final factor on the learning rate, from 0 to 1. Default: 0.
         #[serde(default)]
         floor: f64,
     },
@@ -69,18 +72,18 @@ impl Default for Schedule {
     }
 }
 
-/// A schedule after a linear start.
+/// A learning rate schedule with a linear warm-up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LearningRate {
     /// Schedule after the warm-up.
     pub schedule: Schedule,
-    /// Rounds over which the rate grows to its first value, in equal steps.
+    /// Number of rounds over which the learning rate rises linearly to its initial value. Default: 0.
     pub warmup: u64,
 }
 
 impl LearningRate {
-    /// The factor in round `t` of `rounds`, at least 0.
+    /// Returns the non-negative learning rate factor for round `t` of `rounds`.
     pub fn factor(&self, t: u64, rounds: u64) -> f64 {
         if t < self.warmup {
             return (t + 1) as f64 / (self.warmup + 1) as f64;
@@ -92,10 +95,10 @@ impl LearningRate {
 }
 
 impl Schedule {
-    /// Checks the range of every key.
+    /// Validates the range of every setting.
     ///
     /// # Errors
-    /// Names the key, what it is and what was expected.
+    /// Returns an error that names the invalid key, its value and the expected range.
     pub fn validate(&self) -> Result<(), ScheduleError> {
         let (holds, key, value, expected) = match *self {
             Self::Constant {} | Self::InverseRoot {} => return Ok(()),
@@ -113,7 +116,7 @@ impl Schedule {
         if holds { Ok(()) } else { Err(ScheduleError::Range { key, value, expected }) }
     }
 
-    /// The factor in round `t` of `rounds`, at least 0.
+    /// Returns the non-negative learning rate factor for round `t` of `rounds`.
     pub fn factor(&self, t: u64, rounds: u64) -> f64 {
         let time = t as f64;
         let done = (time / rounds.max(1) as f64).min(1.0);
@@ -131,28 +134,28 @@ impl Schedule {
     }
 }
 
-/// How a mini-batch grows over the rounds: what a falling learning rate does to the noise of gradients, for
-/// fewer steps (Smith et al. 2018, arXiv:1711.00489).
+/// A schedule that increases the batch size over rounds. This reduces gradient noise as learning rate decay
+/// does, but with fewer steps (Smith et al. 2018, arXiv:1711.00489).
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Growth {
-    /// `batch · factor^⌊t / every⌋`, rounded down.
+    /// The batch size in round t is `batch · factor^⌊t / every⌋`, rounded down.
     Step {
-        /// Rounds between steps, at least 1.
+        /// Rounds between increases, at least 1.
         every: u64,
-        /// At least 1.
+        /// Factor applied at each increase, at least 1.
         factor: f64,
-        /// Examples in the largest mini-batch.
+        /// Maximum batch size, in examples.
         max: usize,
     },
-    /// `batch + add · ⌊t / every⌋`.
+    /// The batch size in round t is `batch + add · ⌊t / every⌋`.
     Linear {
-        /// Rounds between steps, at least 1.
+        /// Rounds between increases, at least 1. Default: 1.
         #[serde(default = "one")]
         every: u64,
-        /// Examples.
+        /// Number of examples added at each increase.
         add: usize,
-        /// Examples in the largest mini-batch.
+        /// Maximum batch size, in examples.
         max: usize,
     },
 }
@@ -162,16 +165,16 @@ fn one() -> u64 {
 }
 
 impl Growth {
-    /// Examples in the largest mini-batch.
+    /// Returns the maximum batch size.
     pub fn max(&self) -> usize {
         let (Self::Step { max, .. } | Self::Linear { max, .. }) = self;
         *max
     }
 
-    /// Checks the range of every key, for mini-batches that begin with `first` examples.
+    /// Validates the range of every setting, given the initial batch size `first`.
     ///
     /// # Errors
-    /// Names the key, what it is and what was expected.
+    /// Returns an error that names the invalid key, its value and the expected range.
     pub fn validate(&self, first: usize) -> Result<(), ScheduleError> {
         let (Self::Step { every, .. } | Self::Linear { every, .. }) = *self;
         if every == 0 {
@@ -189,12 +192,12 @@ impl Growth {
         Ok(())
     }
 
-    /// Examples in a mini-batch of round `t`.
+    /// Returns the batch size for round `t`, given the initial batch size `first`.
     pub fn batch(&self, first: usize, t: u64) -> usize {
         let grown = match *self {
             Self::Step { every, factor, .. } => {
                 let grown = first as f64 * libm::pow(factor, (t / every.max(1)) as f64);
-                // Saturates: the next line knows the bound.
+                // The cast saturates, and the result is capped at the maximum below.
                 grown as usize
             }
             Self::Linear { every, add, .. } => {

@@ -1,21 +1,22 @@
-//! One seed, many independent streams: every random decision of a run is a function of the run's
-//! seed and of what the decision is for, never of when it is taken or of what was drawn before.
+//! Derives independent random streams from one seed. Every random decision in a run is a function of the
+//! run's seed and the decision's purpose, never of timing or of earlier samples.
 //!
-//! SplitMix64's finaliser (Steele, Lea and Flood 2014) mixes; FNV-1a turns names into words.
+//! Values are mixed with SplitMix64's finaliser (Steele, Lea and Flood 2014), and names are hashed with
+//! FNV-1a.
 
-/// A seed for `purpose`, distinct for each sequence of `parts`.
+/// Derives a seed for `purpose` that is distinct for each sequence of `parts`.
 pub fn derive(seed: u64, purpose: &str, parts: &[u64]) -> u64 {
     parts.iter().fold(mix(seed ^ word(purpose)), |state, part| mix(state ^ mix(*part)))
 }
 
-/// A word for a name, equal on every machine.
+/// Hashes a name with FNV-1a. The result is the same on every machine.
 pub fn word(name: &str) -> u64 {
     name.bytes().fold(0xCBF2_9CE4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3)
     })
 }
 
-/// SplitMix64: advance by the golden gamma, then finalise.
+/// Applies one SplitMix64 step: adds the golden gamma, then finalises.
 pub fn mix(value: u64) -> u64 {
     let mut z = value.wrapping_add(0x9E37_79B9_7F4A_7C15);
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -23,7 +24,7 @@ pub fn mix(value: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A number in `[0, 1)` from a word: its upper 53 bits.
+/// Converts the upper 53 bits of `word` to a number in `[0, 1)`.
 pub fn unit(word: u64) -> f64 {
     (word >> 11) as f64 / (1_u64 << 53) as f64
 }

@@ -1,30 +1,31 @@
-//! Weight of an update that was trained on an old model, for asynchronous rounds.
+//! Staleness weights for asynchronous training.
 //!
-//! `τ` is the number of server versions between the model that the worker trained on and the one that
-//! its update meets. FedAsync (Xie, Koyejo and Gupta 2019, arXiv:1903.03934) mixes each local model in as
-//! it comes, `w ← (1 − α s(τ)) w + α s(τ) w_i`; FedBuff (Nguyen et al. 2022, arXiv:2106.06639) buffers
-//! `s(τ) Δ_i` and moves the model by their mean over the buffer, once it is full.
+//! The staleness `τ` of an update is the number of server versions since the model that the worker trained
+//! on. FedAsync (Xie, Koyejo and Gupta 2019, arXiv:1903.03934) mixes in each local model on arrival: `w ← (1
+//! − α s(τ)) w + α s(τ) w_i`. FedBuff (Nguyen et al. 2022, arXiv:2106.06639) buffers `s(τ) Δ_i` and applies
+//! their mean once the buffer is full.
 
 use crate::Scalar;
 use serde::{Deserialize, Serialize};
 
-/// `s(τ)`: 1 for a fresh update, never more for an older one.
+/// The weight `s(τ)` of an update that is τ model versions old. It is 1 for a fresh update and never
+/// increases with age.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Staleness {
-    /// 1.
+    /// Every update has weight 1.
     Constant {},
-    /// `(1 + τ)^−exponent`; FedBuff has 1/2, and so has FedAsync.
+    /// The weight is `(1 + τ)^−exponent`. FedBuff and FedAsync both use an exponent of 1/2.
     Polynomial {
-        /// At least 0.
+        /// Decay exponent, at least 0. Default: 0.5.
         #[serde(default = "half")]
         exponent: f64,
     },
-    /// 1 up to `b`, then `1 / (1 + a (τ − b))`.
+    /// The weight is 1 up to a staleness of `b`, and `1 / (1 + a (τ − b))` beyond it.
     Hinge {
-        /// At least 0.
+        /// Decay rate beyond `b`, at least 0.
         a: f64,
-        /// Versions that cost nothing.
+        /// Largest staleness, in model versions, that keeps full weight.
         b: u64,
     },
 }
@@ -40,7 +41,7 @@ fn half() -> f64 {
 }
 
 impl Staleness {
-    /// `s(τ)`.
+    /// Returns the weight `s(τ)` for an update with this staleness.
     pub fn weight(&self, staleness: u64) -> f64 {
         let tau = staleness as f64;
         match *self {
@@ -50,10 +51,10 @@ impl Staleness {
         }
     }
 
-    /// A key out of its range, and what would be right.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// If a number is negative or not finite.
+    /// If a number is negative or not finite, returns its key and a description of the allowed values.
     pub fn check(&self) -> Result<(), (&'static str, &'static str)> {
         let (key, value) = match *self {
             Self::Constant {} => return Ok(()),
@@ -64,13 +65,14 @@ impl Staleness {
     }
 }
 
-/// FedAsync's step as a change of the present model `w`: `change` comes as `Δ = w_i − base`, where `base`
-/// is the model that the worker trained on, and leaves as `share · (w_i − w)`, so that `w + change` is the
-/// mix `(1 − share) w + share · w_i`. Written as `share · (Δ + (base − w))`: for a fresh update and a share
-/// of 1 it is `Δ`, to the bit.
+/// Converts an update into FedAsync's change to the current model `w`.
+///
+/// On entry, `change` is `Δ = w_i − base`, where `base` is the model that the worker trained on. On return it
+/// is `share · (w_i − w)`, so `w + change = (1 − share) w + share · w_i`. It is computed as `share · (Δ +
+/// (base − w))`, which is exactly `Δ` for a fresh update and a share of 1.
 ///
 /// # Panics
-/// If lengths differ.
+/// If the lengths differ.
 pub fn mix<S: Scalar>(change: &mut [S], base: &[S], w: &[S], share: S) {
     assert_eq!((change.len(), base.len()), (w.len(), w.len()), "mix: lengths differ");
     for ((change, base), w) in change.iter_mut().zip(base).zip(w) {

@@ -1,31 +1,35 @@
-//! Steps that take a client's data out of a model, and their projection: Li, Shen, Sun, Hu, Hu and Tao, "Subspace based
-//! Federated Unlearning", 2023 (arXiv:2302.12448).
+//! Client unlearning by projected gradient ascent (Li, Shen, Sun, Hu, Hu and Tao, "Subspace based Federated
+//! Unlearning", 2023, arXiv:2302.12448).
 //!
-//! The client goes uphill on its own data. Of that change each layer takes the part that lies across the inputs of
-//! everybody else: `W ← W + Δ (I − B Bᵀ)`, where `B` spans the leading directions of the others' inputs. So the others'
-//! predictions stay, and whatever the client's data have in common with theirs stays, too. This takes out a pattern that
-//! nobody else has, and not what a model has learnt from natural data: it is for experiments. The paper sends inputs
-//! times a random factor, which are the records themselves; the sums of [`Gram`] are all that is needed.
+//! The departing client runs gradient ascent on its own data. Each layer applies only the part of that change
+//! that is orthogonal to the other clients' inputs: `W ← W + Δ (I − B Bᵀ)`, where `B` spans the principal
+//! directions of those inputs. This preserves the other clients' predictions, and also anything that the
+//! client's data has in common with theirs.
+//!
+//! The method removes a pattern that is unique to the client, but not what the model has learnt from natural
+//! data, so it is only for experiments. The paper sends the inputs multiplied by a random factor, which
+//! reveals the records. This code needs only the sums in [`Gram`].
 
 use nalgebra::{DMatrix, SymmetricEigen};
 use std::ops::Range;
 
-/// Widest layer whose directions are computed: the cost grows with the cube of the width.
+/// Maximum layer width. The cost of computing the directions is cubic in the width.
 pub const WIDTH_MAX: usize = 4_096;
 
-/// Steps uphill.
+/// Settings of gradient ascent.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Climb {
     /// Number of steps.
     pub steps: u32,
     /// Learning rate.
     pub lr: f64,
-    /// Norm that a gradient is shortened to: the loss has no top.
+    /// Maximum gradient norm. Clipping is needed because the loss is unbounded above.
     pub clip: f64,
 }
 
 impl Climb {
-    /// The change of the weights `start` by these steps. `gradient` gives that of the loss at some weights in a step.
+    /// Runs gradient ascent from `start` and returns the change in the weights. `gradient(weights, step)`
+    /// returns the gradient of the loss.
     ///
     /// # Errors
     /// If `gradient` fails.
@@ -45,23 +49,24 @@ impl Climb {
     }
 }
 
-/// A fully connected layer in a flat vector: `y = W x + b`, and a rectifier unless it is the last one.
+/// The location of a fully connected layer in a flat vector. The layer computes `y = W x + b`, followed by a
+/// ReLU unless it is the last layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layer {
-    /// Place of `W`, row by row.
+    /// Index range of `W`, in row-major order.
     pub weight: Range<usize>,
-    /// Place of `b`.
+    /// Index range of `b`.
     pub bias: Range<usize>,
     /// Length of `x`.
     pub inputs: usize,
 }
 
-/// Sum of `x xᵀ` over the inputs of a layer.
+/// The Gram matrix of a layer: the sum of `x xᵀ` over its inputs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Gram(DMatrix<f64>);
 
 impl Gram {
-    /// The sum of no inputs of so many numbers.
+    /// Creates a zero matrix for inputs of length `width`.
     pub fn new(width: usize) -> Self {
         Self(DMatrix::zeros(width, width))
     }
@@ -73,10 +78,10 @@ impl Gram {
         }
     }
 
-    /// The fewest leading directions that hold a share of the inputs' energy.
+    /// Returns the fewest principal directions that capture the fraction `energy` of the inputs' energy.
     pub fn directions(&self, energy: f64) -> Directions {
         let SymmetricEigen { eigenvalues, eigenvectors } = SymmetricEigen::new(self.0.clone());
-        // Rounding may push a value below 0.
+        // Rounding can make an eigenvalue slightly negative.
         let value = |at: usize| eigenvalues[at].max(0.0);
         let mut order: Vec<usize> = (0..eigenvalues.len()).collect();
         order.sort_by(|a, b| value(*b).total_cmp(&value(*a)));
@@ -91,17 +96,17 @@ impl Gram {
     }
 }
 
-/// Orthonormal directions that a layer's change must leave alone.
+/// An orthonormal basis of the input subspace that unlearning must not affect.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Directions(DMatrix<f64>);
 
 impl Directions {
-    /// Number of directions.
+    /// Returns the number of directions.
     pub fn count(&self) -> usize {
         self.0.ncols()
     }
 
-    /// Takes out of each row of a layer's change what lies in these directions.
+    /// Removes from each row of a layer's change its component in this subspace.
     pub fn leave_alone(&self, change: &mut [f64]) {
         for row in change.chunks_exact_mut(self.0.nrows().max(1)) {
             let shares: Vec<f64> =
@@ -113,10 +118,10 @@ impl Directions {
     }
 }
 
-/// Adds an example to the sums of each layer.
+/// Runs one example through the network and adds each layer's input to that layer's Gram matrix.
 ///
 /// # Panics
-/// If lengths do not fit.
+/// If the lengths do not match.
 pub fn observe(layers: &[Layer], w: &[f64], example: &[f64], sums: &mut [Gram]) {
     let mut x = example.to_vec();
     for (layer, sum) in layers.iter().zip(sums) {
@@ -129,7 +134,7 @@ pub fn observe(layers: &[Layer], w: &[f64], example: &[f64], sums: &mut [Gram]) 
     }
 }
 
-/// The part of a change that lies across the others' inputs. Biases stay as they were.
+/// Returns the part of `change` that is orthogonal to the subspaces `kept`. The change to biases is zero.
 pub fn across(layers: &[Layer], change: &[f64], kept: &[Directions]) -> Vec<f64> {
     let mut part = vec![0.0; change.len()];
     for (layer, directions) in layers.iter().zip(kept) {
@@ -140,8 +145,8 @@ pub fn across(layers: &[Layer], change: &[f64], kept: &[Directions]) -> Vec<f64>
     part
 }
 
-/// The layers of a network that has only fully connected ones, `NAME1`, `NAME2`, …, from its tensors in the order in
-/// which they lie in the flat vector; `None` if it has others.
+/// Returns the layers of a fully connected network whose layers are named `NAME1`, `NAME2` and so on.
+/// `tensors` lists names and shapes in flat vector order. Returns `None` for any other kind of network.
 pub fn layers_of(tensors: &[(String, Vec<usize>)]) -> Option<Vec<Layer>> {
     let mut end = 0;
     let mut places = Vec::new();
@@ -172,7 +177,7 @@ pub fn layers_of(tensors: &[(String, Vec<usize>)]) -> Option<Vec<Layer>> {
     Some(layers.into_iter().map(|(_, layer)| layer).collect())
 }
 
-/// Width of the widest layer.
+/// Returns the input width of the widest layer.
 pub fn widest(layers: &[Layer]) -> usize {
     layers.iter().map(|layer| layer.inputs).max().unwrap_or(0)
 }

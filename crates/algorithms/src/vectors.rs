@@ -1,23 +1,24 @@
-//! Named flat vectors: the one currency of broadcast, upload, client state and server state.
+//! Named flat vectors, the common format of downloads, uploads, client state and server state.
 //!
-//! A scalar in an upload is a vector of length 1, and a compressed upload is words of a known number: vetting, resuming,
-//! checksums and folding stay one path. A rule names the server's vectors; averages, buffers and a combiner's centre are
-//! more of them, so that what is durable of a round is durable of all.
+//! A scalar in an upload is a vector of length 1, and a compressed upload is a vector of known length.
+//! Validation, resumption, checksums and accumulation therefore need only one code path. Model averages,
+//! buffers and a combiner's centre are stored alongside the algorithm's server vectors, so they are all
+//! persisted together.
 
 use crate::scalar::Scalar;
 use simd::vectorised;
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-/// One flat vector of `d` scalars, shared without a copy.
+/// A flat vector that can be shared without copying.
 pub type Vector<S = f32> = Arc<Vec<S>>;
 
 /// Named vectors, in name order, so that iteration never depends on hashing.
 pub type Vectors<S = f32> = BTreeMap<String, Vector<S>>;
 
-/// The name of the model itself among a server's vectors.
+/// Name of the model among the server vectors.
 pub const MODEL: &str = "w";
 
-/// All vectors in one, in name order; a single one is not copied.
+/// Concatenates the vectors in name order. A single vector is borrowed, not copied.
 pub fn end_to_end(vectors: &Vectors) -> Cow<'_, [f32]> {
     let mut all = vectors.values();
     match (all.next(), all.next()) {
@@ -26,10 +27,10 @@ pub fn end_to_end(vectors: &Vectors) -> Cow<'_, [f32]> {
     }
 }
 
-/// `y += a · x`.
+/// Computes `y += a · x`.
 ///
 /// # Panics
-/// If the lengths differ: vectors of one run always have the model's length.
+/// If the lengths differ.
 #[inline(never)]
 pub fn axpy<S: Scalar>(y: &mut [S], a: S, x: &[S]) {
     assert_eq!(y.len(), x.len(), "axpy: lengths differ");
@@ -43,7 +44,7 @@ pub fn axpy<S: Scalar>(y: &mut [S], a: S, x: &[S]) {
     );
 }
 
-/// `y *= a`.
+/// Computes `y *= a`.
 #[inline(never)]
 pub fn scale<S: Scalar>(y: &mut [S], a: S) {
     for y in y {
@@ -51,7 +52,7 @@ pub fn scale<S: Scalar>(y: &mut [S], a: S) {
     }
 }
 
-/// Sum of squares and largest magnitude; the sum is not finite if an element is not.
+/// Returns the sum of squares and the largest magnitude. The sum is not finite if any element is not finite.
 pub fn squares_and_largest(block: &[f32]) -> (f64, f32) {
     const LANES: usize = 16;
     let (whole, rest) = block.as_chunks::<LANES>();
@@ -60,7 +61,7 @@ pub fn squares_and_largest(block: &[f32]) -> (f64, f32) {
         || {
             let mut squares = [0.0_f64; LANES];
             let mut largest = [0.0_f32; LANES];
-            // A loop for each width of lanes keeps both in registers.
+            // Separate loops for the `f64` and `f32` lanes keep both arrays in registers.
             for values in whole {
                 for lane in 0..LANES {
                     squares[lane] += f64::from(values[lane]) * f64::from(values[lane]);
@@ -83,7 +84,8 @@ fn larger(largest: f32, value: f32) -> f32 {
     if value.abs() > largest { value.abs() } else { largest }
 }
 
-/// Tells whether no element is infinite or not a number. An early end would cost more than it saves.
+/// Returns whether every element is finite. It always scans the whole slice, because an early exit would cost
+/// more than it saves.
 pub fn is_finite(values: &[f32]) -> bool {
     let magnitude = |value: &f32| value.to_bits() & (u32::MAX >> 1);
     let largest = vectorised(
@@ -99,7 +101,7 @@ pub fn is_finite(values: &[f32]) -> bool {
     largest < f32::INFINITY.to_bits()
 }
 
-/// The named vector, or `d` zeros: an absent vector of client state is a zero one.
+/// Returns the vector called `name`, or `d` zeros if it is absent. Missing client state counts as zero.
 pub fn zeros<S: Scalar>(vectors: &Vectors<S>, name: &str, d: usize) -> Vector<S> {
     vectors.get(name).cloned().unwrap_or_else(|| Arc::new(vec![S::ZERO; d]))
 }

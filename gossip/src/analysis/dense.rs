@@ -1,8 +1,8 @@
-//! Square dense matrices of `f64`, as much of them as the analysis needs.
+//! Dense square `f64` matrices, with only the operations that the analysis needs.
 
 use crate::Mixing;
 
-/// An n × n matrix, row by row.
+/// A row-major n × n matrix.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Dense {
     pub(crate) n: usize,
@@ -24,7 +24,7 @@ impl Dense {
         self.data.chunks_exact(self.n.max(1))
     }
 
-    /// `P · self`, in as many operations as `P` has entries a column.
+    /// Returns `P · self` for the mixing matrix `P`, visiting only the non-zero entries of `P`.
     pub(crate) fn mixed(&self, mixing: &Mixing) -> Self {
         let mut out = Self::zeros(self.n);
         for (from, row) in self.rows().enumerate() {
@@ -56,7 +56,7 @@ impl Dense {
         self
     }
 
-    /// `self − left 1ᵀ`: what is left of a product of column-stochastic matrices after its limit.
+    /// Returns `self − left 1ᵀ`, the deviation of a product of column-stochastic matrices from its limit.
     pub(crate) fn minus_limit(mut self, left: &[f64]) -> Self {
         for (row, left) in self.data.chunks_exact_mut(self.n.max(1)).zip(left) {
             for x in row.iter_mut() {
@@ -72,7 +72,7 @@ impl Dense {
         }
     }
 
-    /// Frobenius norm.
+    /// Returns the Frobenius norm.
     pub(crate) fn norm(&self) -> f64 {
         self.data.iter().map(|x| x * x).sum::<f64>().sqrt()
     }

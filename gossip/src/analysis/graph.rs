@@ -1,10 +1,9 @@
-//! Facts of a directed graph that need no numbers: its strongly connected components and the greatest
-//! common divisor of its cycles.
+//! Structural properties of a directed graph: its strongly connected components and its period.
 //!
-//! A graph is given by the receivers of each node.
+//! A graph is given as the list of out-neighbours of each node.
 
-/// The strongly connected components, each ascending, in the order of their smallest member
-/// (Tarjan 1972, without recursion).
+/// Returns the strongly connected components, each sorted and ordered by their smallest member. Uses Tarjan's
+/// algorithm (1972) without recursion.
 pub fn components(graph: &[Vec<usize>]) -> Vec<Vec<usize>> {
     let mut search = Search {
         graph,
@@ -38,7 +37,7 @@ impl Search<'_> {
         if self.order[root] != usize::MAX {
             return;
         }
-        // Nodes on the way down, with the next receiver to look at.
+        // The depth-first search path, with the index of each node's next out-neighbour to visit.
         let mut path = vec![(root, 0)];
         self.enter(root);
         while let Some((node, at)) = path.last_mut() {
@@ -80,8 +79,8 @@ impl Search<'_> {
     }
 }
 
-/// The greatest common divisor of the lengths of all cycles of a strongly connected graph: 1 means
-/// aperiodic, 0 that there is no cycle. Self-loops count if they are listed.
+/// Returns the greatest common divisor of all cycle lengths in a strongly connected graph. 1 means aperiodic,
+/// and 0 means that there is no cycle. Self-loops count if they are listed.
 pub fn cycle_period(graph: &[Vec<usize>]) -> usize {
     let levels = levels(graph, 0);
     let mut divisor = 0;
@@ -93,7 +92,7 @@ pub fn cycle_period(graph: &[Vec<usize>]) -> usize {
     divisor
 }
 
-/// The largest number of hops between two nodes; `None` when some node cannot reach another.
+/// Returns the largest distance between two nodes in hops, or `None` if some node cannot reach another.
 pub(super) fn diameter(graph: &[Vec<usize>]) -> Option<usize> {
     let farthest = |from| levels(graph, from).into_iter().try_fold(0, |far, level| Some(far.max(level?)));
     (0..graph.len()).try_fold(0, |far, from| Some(far.max(farthest(from)?)))
@@ -126,7 +125,7 @@ mod tests {
 
     #[test]
     fn components_are_found() {
-        // Two cycles joined one way, and a node alone.
+        // Two cycles joined by a one-way edge, and one isolated node.
         let graph = [vec![1], vec![2], vec![0, 3], vec![4], vec![3], vec![]].to_vec();
         assert_eq!(components(&graph), [vec![0, 1, 2], vec![3, 4], vec![5]]);
         assert_eq!(components(&[]), Vec::<Vec<usize>>::new());

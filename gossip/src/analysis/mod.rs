@@ -1,5 +1,6 @@
-//! Properties of a schedule of mixing matrices: connectivity, period, stochasticity, stationary mass,
-//! contraction. No linear-algebra library: everything is search and repeated squaring, `O(n³)`.
+//! Analyses a schedule of mixing matrices: connectivity, period, stochasticity, stationary distribution and
+//! contraction rate. It uses only graph search and repeated squaring, in `O(n³)`, without a linear algebra
+//! library.
 
 pub(crate) mod dense;
 mod graph;
@@ -10,60 +11,61 @@ use dense::Dense;
 pub use graph::{components, cycle_period};
 use serde::{Deserialize, Serialize};
 
-/// Facts of a schedule over one period, or over a window of rounds when it never repeats.
+/// The properties of a schedule over one period, or over a window of rounds if it never repeats.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Analysis {
     /// Number of nodes, `n`.
     pub nodes: usize,
-    /// Rounds that were looked at: the period, or the window.
+    /// Number of rounds analysed: the period or the window.
     pub rounds: u64,
-    /// Whether the schedule repeats after these rounds. If not, rates are those of this sample.
+    /// Whether the schedule repeats after `rounds`. If not, the rates are estimates from this window.
     pub periodic: bool,
-    /// Strongly connected components of the union of the graphs. One, or mixing has no common limit.
+    /// Strongly connected components of the union of all rounds' graphs. Consensus requires exactly one.
     pub components: Vec<Vec<usize>>,
-    /// Greatest common divisor of the cycles of the union, self-loops included where a node always keeps
-    /// something. 1, or the mass moves in circles.
+    /// Greatest common divisor of the cycle lengths in the union graph, with a self-loop for each node that
+    /// always keeps some weight. Above 1, the mass circulates instead of converging.
     pub cycle_period: usize,
     /// Largest difference of a column sum from 1 in any round.
     pub column_error: f64,
-    /// Largest difference of a row sum from 1 in any round: above 0, plain averaging is biased.
+    /// Largest difference of a row sum from 1 in any round. If it is above 0, plain averaging is biased.
     pub row_error: f64,
     /// Whether each matrix equals its transpose.
     pub symmetric: bool,
-    /// Stationary distribution of the product over the rounds, the share of the mass that each node
-    /// ends with, at the start of a period.
+    /// Stationary distribution π of the product of the matrices: each node's limiting fraction of the mass at
+    /// the start of a period.
     pub pi: Vec<f64>,
-    /// Imbalance, in the variants that the literature may mean.
+    /// The imbalance δ, under each of the definitions used in the literature.
     pub delta: Delta,
-    /// Factor by which disagreement shrinks in a round, `ρ(Π P − π1ᵀ)^(1/rounds)`; 0 when exact. For a
-    /// sample, its mean over the later part of the window.
+    /// Factor by which disagreement shrinks per round, `ρ(Π P − π1ᵀ)^(1/rounds)`, or 0 for exact averaging.
+    /// For a non-periodic schedule, it is the mean over the later part of the window.
     pub lambda: f64,
     /// Rounds after which the product equals its limit within 1e-12, if it does.
     pub exact_after: Option<u64>,
-    /// `‖Π P − π1ᵀ‖₂`: what disagreement may grow by at first when the product is not normal.
+    /// `‖Π P − π1ᵀ‖₂`, the factor by which disagreement can initially grow if the product is not a normal
+    /// matrix.
     pub transient: f64,
-    /// Most hops between two nodes in the union of the graphs; `None` without a path.
+    /// Diameter of the union graph in hops, or `None` if it is not strongly connected.
     pub diameter: Option<usize>,
-    /// Messages that a node sends in a round: mean over nodes and rounds.
+    /// Mean number of messages that a node sends per round.
     pub messages_mean: f64,
-    /// Messages that the busiest node sends in its busiest round.
+    /// Largest number of messages that any node sends in one round.
     pub messages_max: usize,
 }
 
-/// Imbalance of the mass: 1, 1/n and 1 when it is even.
+/// Three measures of how unevenly the mass is distributed. For a uniform distribution they are 1, 1/n and 1.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Delta {
-    /// `n · min π`.
+    /// The smallest stationary mass relative to uniform, `n · min π`.
     pub n_min_pi: f64,
-    /// `min π`.
+    /// The smallest stationary probability, `min π`.
     pub min_pi: f64,
-    /// `inf_t min_i w_i(t)` from `w = 1`: the transient may go below the limit.
+    /// The smallest mass ever reached from `w = 1`, `inf_t min_i w_i(t)`. It can be below the limit.
     pub inf_w: f64,
 }
 
-/// Rounds of a schedule without a period that stand for it.
+/// Minimum number of rounds analysed for a non-periodic schedule.
 const WINDOW: u64 = 64;
-/// Rounds in which the lowest mass is looked for.
+/// Maximum number of rounds searched for the smallest mass.
 const TRANSIENT_ROUNDS: u64 = 20_000;
 
 /// Analyses a schedule.
@@ -125,7 +127,7 @@ fn union(matrices: &[Mixing], nodes: usize) -> Vec<Vec<usize>> {
     union
 }
 
-/// A node that keeps a part in every round breaks any period.
+/// Adds a self-loop to each node that keeps some weight in every round, which makes the graph aperiodic.
 fn with_self_loops(union: &[Vec<usize>], matrices: &[Mixing]) -> Vec<Vec<usize>> {
     let keeps = |node: usize| {
         let own = |mixing: &Mixing| mixing.column(node).iter().any(|s| s.to == node && s.weight > 0.0);

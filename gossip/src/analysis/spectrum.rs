@@ -1,15 +1,16 @@
-//! Limits and rates of a product of column-stochastic matrices.
+//! The limit and convergence rate of a product of column-stochastic matrices.
 
 use super::dense::Dense;
 use crate::Mixing;
 
-/// Squarings after which nothing more is gained: `2^60` rounds.
+/// Maximum number of matrix squarings, equivalent to `2^60` rounds.
 const SQUARINGS: i32 = 60;
-/// A product within this of its limit has reached it.
+/// Tolerance within which a product counts as equal to its limit.
 pub(super) const EXACT: f64 = 1e-12;
 
-/// The stationary distribution `π` of a column-stochastic matrix, `Φ π = π`, `Σπ = 1`: the mean of the
-/// columns of `Φ^(2^s)`. Without a unique limit, some invariant distribution for the even start.
+/// Returns the stationary distribution `π` (`Φ π = π`, `Σπ = 1`) of a column-stochastic matrix, as the mean
+/// of the columns of `Φ^(2^s)`. If the limit is not unique, returns an invariant distribution reached from
+/// the uniform start.
 pub(super) fn stationary(product: &Dense) -> Vec<f64> {
     let n = product.n;
     let means = |m: &Dense| -> Vec<f64> { m.rows().map(|row| row.iter().sum::<f64>() / n as f64).collect() };
@@ -17,7 +18,7 @@ pub(super) fn stationary(product: &Dense) -> Vec<f64> {
     let mut pi = means(&power);
     for _ in 0..SQUARINGS {
         power = power.times(&power);
-        // Column sums drift by rounding, and the drift would be squared on.
+        // Renormalise the columns, because squaring would amplify their rounding error.
         let sums: Vec<f64> = power.transposed().rows().map(|column| column.iter().sum()).collect();
         for row in power.data.chunks_exact_mut(n.max(1)) {
             row.iter_mut().zip(&sums).for_each(|(x, sum)| *x /= sum);
@@ -32,8 +33,8 @@ pub(super) fn stationary(product: &Dense) -> Vec<f64> {
     pi
 }
 
-/// The spectral radius, by `(‖M^(2^(s+1))‖ / ‖M^(2^s)‖)^(1/2^s)` with rescaling. 0 when `M` or a power
-/// of it vanishes up to rounding.
+/// Returns the spectral radius, computed as `(‖M^(2^(s+1))‖ / ‖M^(2^s)‖)^(1/2^s)` with rescaling. Returns 0
+/// if `M` or one of its powers vanishes up to rounding.
 pub(super) fn spectral_radius(matrix: &Dense) -> f64 {
     let mut power = matrix.clone();
     let norm = power.norm();
@@ -41,7 +42,7 @@ pub(super) fn spectral_radius(matrix: &Dense) -> f64 {
         return 0.0;
     }
     power.scale(1.0 / norm);
-    // ln ‖M^(2^s)‖ / 2^s.
+    // `log` holds ln ‖M^(2^s)‖ / 2^s.
     let mut log = libm::log(norm);
     let mut rate = f64::INFINITY;
     for s in 0..SQUARINGS {
@@ -61,13 +62,13 @@ pub(super) fn spectral_radius(matrix: &Dense) -> f64 {
     rate
 }
 
-/// The largest singular value, by power iteration on `MᵀM`.
+/// Returns the largest singular value, by power iteration on `MᵀM`.
 pub(super) fn spectral_norm(matrix: &Dense) -> f64 {
     let apply = |m: &Dense, x: &[f64]| -> Vec<f64> {
         m.rows().map(|row| row.iter().zip(x).map(|(a, b)| a * b).sum()).collect()
     };
     let transposed = matrix.transposed();
-    // Not an eigenvector of any symmetry that these graphs have.
+    // The starting vector is irregular, so that it is not an eigenvector of any symmetry of these graphs.
     let mut x: Vec<f64> = (0..matrix.n).map(|i| 1.0 / (1.0 + i as f64) - 0.3 * (i % 3) as f64).collect();
     let mut value = 0.0;
     for _ in 0..10_000 {
@@ -88,8 +89,8 @@ pub(super) fn spectral_norm(matrix: &Dense) -> f64 {
     value
 }
 
-/// Growth a round of differences between nodes, `(‖P_T…P_1 (I − J)‖ / ‖P_s…P_1 (I − J)‖)^(1/(T − s))` with
-/// `s = T/4`, rescaled in each round.
+/// Returns the per-round growth factor of the differences between nodes: `(‖P_T…P_1 (I − J)‖ / ‖P_s…P_1 (I −
+/// J)‖)^(1/(T − s))` with `s = T/4`. The product is rescaled in each round.
 pub(super) fn growth(matrices: &[Mixing]) -> f64 {
     let n = matrices.first().map_or(0, Mixing::nodes);
     let mut differences = Dense::identity(n).minus_limit(&vec![1.0 / n as f64; n]);

@@ -1,6 +1,5 @@
-//! Mixing of whole vectors: the arithmetic of a peer (add a share, split one off) and of all nodes at
-//! once, for simulations and tests. Sums run in ascending order of senders, so that equal input gives
-//! equal bytes.
+//! Vector arithmetic for mixing, both for a single peer (adding or splitting off a share) and for all nodes
+//! at once in simulations and tests. Sums run in ascending sender order, so results are bit-reproducible.
 
 mod relay;
 mod slices;
@@ -10,7 +9,7 @@ pub use relay::{RelayError, RelaySum};
 pub use slices::Slices;
 use std::ops::{Add, Mul, Sub};
 
-/// `f32` or `f64`.
+/// A floating-point element type: `f32` or `f64`.
 pub trait Scalar:
     Copy
     + Default
@@ -21,9 +20,9 @@ pub trait Scalar:
     + Mul<Output = Self>
     + Slices
 {
-    /// Nearest value.
+    /// Converts `value` to the nearest number of this type.
     fn of(value: f64) -> Self;
-    /// The value as `f64`.
+    /// Converts the number to `f64`.
     fn wide(self) -> f64;
 }
 
@@ -45,7 +44,7 @@ impl Scalar for f64 {
     }
 }
 
-/// `y ← y + factor · x`.
+/// Computes `y ← y + factor · x`.
 ///
 /// # Panics
 /// If the lengths differ.
@@ -53,7 +52,7 @@ pub fn axpy<T: Scalar>(y: &mut [T], factor: T, x: &[T]) {
     T::axpy(y, factor, x);
 }
 
-/// `y ← y + x`.
+/// Computes `y ← y + x`.
 ///
 /// # Panics
 /// If the lengths differ.
@@ -61,14 +60,14 @@ pub fn add<T: Scalar>(y: &mut [T], x: &[T]) {
     T::add_all(y, &[x]);
 }
 
-/// `factor · x`.
+/// Returns `factor · x`.
 pub fn scaled<T: Scalar>(factor: f64, x: &[T]) -> Vec<T> {
     let mut to = Vec::new();
     T::scaled(T::of(factor), x, &mut to);
     to
 }
 
-/// `P X` for the models of all nodes, `n` vectors of length d: one mixing step.
+/// Applies one mixing step `P X` to the models of all `n` nodes.
 ///
 /// # Panics
 /// If there is not one vector per node, or their lengths differ.
@@ -85,42 +84,44 @@ pub fn mix<T: Scalar>(mixing: &Mixing, models: &[Vec<T>]) -> Vec<Vec<T>> {
     (0..models.len()).map(mixed).collect()
 }
 
-/// Push-sum state of all nodes: numerators and masses.
+/// The push-sum numerators and masses of all nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PushSum<T> {
     /// Numerators `x`, `n` vectors of length d. Local changes are added here.
     pub x: Vec<Vec<T>>,
-    /// Masses `w`, all 1 at the start.
+    /// Masses (push-sum weights) `w`, initially all 1.
     pub w: Vec<f64>,
 }
 
 impl<T: Scalar> PushSum<T> {
-    /// The state at the start: everybody has mass 1.
+    /// Creates the initial state, in which every node has mass 1.
     pub fn new(x: Vec<Vec<T>>) -> Self {
         Self { w: vec![1.0; x.len()], x }
     }
 
-    /// `x ← P x, w ← P w` (Kempe, Dobra and Gehrke 2003; Assran et al. 2019, algorithm 1).
+    /// Applies one mixing step: `x ← P x, w ← P w` (Kempe, Dobra and Gehrke 2003; Assran et al. 2019,
+    /// algorithm 1).
     ///
     /// # Panics
-    /// As [`mix`].
+    /// As for [`mix`].
     pub fn mix(&mut self, mixing: &Mixing) {
         self.x = mix(mixing, &self.x);
         self.w = mixing.apply(&self.w);
     }
 
-    /// The de-biased models `z_i = x_i / w_i`: what is trained from, evaluated and published.
+    /// Returns the de-biased models `z_i = x_i / w_i`, which are the ones trained, evaluated and published.
     pub fn models(&self) -> Vec<Vec<T>> {
         let model = |(x, w): (&Vec<T>, &f64)| x.iter().map(|x| T::of(x.wide() / w)).collect();
         self.x.iter().zip(&self.w).map(model).collect()
     }
 }
 
-/// Multiple gossip (Shi et al. 2023, arXiv:2302.04083): `repeats` mixing steps in round `round`. With as
-/// many as an exact schedule has rounds, everybody gets the exact mean.
+/// Applies `repeats` mixing steps in round `round` (multiple gossip steps; Shi et al. 2023,
+/// arXiv:2302.04083). If `repeats` equals the period of a finite-time exact schedule, every node gets the
+/// exact mean.
 ///
 /// # Panics
-/// As [`mix`].
+/// As for [`mix`].
 pub fn mix_repeatedly<T: Scalar>(
     schedule: &Schedule,
     round: u64,

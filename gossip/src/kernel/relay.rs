@@ -1,11 +1,11 @@
-//! RelaySum: on a tree, nodes relay sums of models instead of averages, so that each model reaches each
-//! node with exactly the weight 1/n, delayed by the number of hops (Vogels et al., NeurIPS 2021,
-//! arXiv:2110.04175, algorithm 1).
+//! RelaySum: nodes in a tree relay sums of models instead of averages (Vogels et al., NeurIPS 2021,
+//! arXiv:2110.04175, algorithm 1). Each model reaches each node with weight exactly 1/n, delayed by the
+//! number of hops.
 
 use super::{Scalar, add, scaled};
 use crate::analysis::components;
 
-/// Messages under way on all edges of a tree.
+/// The state of RelaySum: the latest message on each edge of the tree.
 #[derive(Debug, Clone)]
 pub struct RelaySum<T> {
     tree: Vec<Vec<usize>>,
@@ -19,16 +19,16 @@ pub struct RelaySum<T> {
     "RelaySum: expected an undirected tree, found {nodes} nodes with {edges} directed edges in {components} components"
 )]
 pub struct RelayError {
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Directed edges; a tree has `2 (n − 1)`.
+    /// Number of directed edges. A tree has `2 (n − 1)`.
     pub edges: usize,
-    /// Strongly connected components; a tree has 1.
+    /// Number of strongly connected components. A tree has 1.
     pub components: usize,
 }
 
 impl<T: Scalar> RelaySum<T> {
-    /// A tree, given by its neighbours, with nothing under way, for models of `length` parameters.
+    /// Creates the initial state for the adjacency lists `tree` and models of `length` parameters.
     pub fn new(tree: Vec<Vec<usize>>, length: usize) -> Result<Self, RelayError> {
         let nodes = tree.len();
         let edges = tree.iter().map(Vec::len).sum();
@@ -41,8 +41,8 @@ impl<T: Scalar> RelaySum<T> {
         Ok(Self { inbox: tree.iter().map(empty).collect(), tree })
     }
 
-    /// One round: everybody sends to each neighbour the sum of its own model and of what it has from the
-    /// others; then `x_i ← (x_i (n − Σ counts) + Σ messages) / n`.
+    /// Runs one round. Each node sends each neighbour the sum of its own model and the messages from its
+    /// other neighbours. It then sets `x_i ← (x_i (n − Σ counts) + Σ messages) / n`.
     ///
     /// # Panics
     /// If there is not one model per node, or their lengths differ.

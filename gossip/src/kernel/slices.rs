@@ -1,41 +1,41 @@
-//! The loops over whole vectors that a round of gossip consists of. Each goes through memory once, in blocks that
-//! stay in the nearest cache while several vectors are folded into one. What is done to one scalar, and in which
-//! order, does not depend on the blocks: results are those of the plain loops to the bit.
+//! The vector loops of a gossip round. Each makes one pass through memory, in blocks that stay in cache while
+//! several vectors are added into one. Blocking does not change the order of operations on any element, so
+//! results are bit-identical to plain loops.
 //!
-//! They are written for `f32` and `f64` by name, so that they are compiled here, with this crate's optimisation,
-//! whoever calls them.
+//! The loops are implemented for `f32` and `f64` explicitly, so that they are always compiled with this
+//! crate's optimisation level.
 
-/// Scalars of a block: three of them, of `f64`, fit into half of the smallest first-level cache.
+/// Elements per block. Three `f64` blocks fit in half of the smallest L1 cache.
 const BLOCK: usize = 1 << 9;
 
-/// The loops over vectors of a scalar.
+/// Vector operations on slices of a scalar type.
 pub trait Slices: Sized {
-    /// Whether all are finite.
+    /// Returns whether every element is finite.
     fn all_finite(x: &[Self]) -> bool;
 
-    /// `y ← y + Σ x`, in the order of `x`.
+    /// Computes `y ← y + Σ x`, adding the vectors of `x` in order.
     ///
     /// # Panics
     /// If the lengths differ.
     fn add_all(y: &mut [Self], x: &[&[Self]]);
 
-    /// `y ← y + factor · x`.
+    /// Computes `y ← y + factor · x`.
     ///
     /// # Panics
     /// If the lengths differ.
     fn axpy(y: &mut [Self], factor: Self, x: &[Self]);
 
-    /// `to ← factor · x`, whatever `to` held.
+    /// Overwrites `to` with `factor · x`.
     fn scaled(factor: Self, x: &[Self], to: &mut Vec<Self>);
 
-    /// `to ← factor · (theirs − mine)`, whatever `to` held.
+    /// Overwrites `to` with `factor · (theirs − mine)`, where `ends` is `(mine, theirs)`.
     fn towards(factor: Self, ends: (&[Self], &[Self]), to: &mut Vec<Self>);
 
-    /// `x / divisor`, rounded once.
+    /// Returns `x / divisor`, rounding each element once.
     fn divided(x: &[Self], divisor: f64) -> Vec<Self>;
 
-    /// Splits shares off: `share_k ← factor_k · x` for all k, of the `x` before, then `x ← x − Σ share_k` in
-    /// their order. The shares hold nothing before.
+    /// Splits shares off `x`. Overwrites each `share_k` with `factor_k · x`, using the original `x`, then
+    /// subtracts the shares from `x` in order.
     fn split(x: &mut [Self], shares: &mut [(Self, Vec<Self>)]);
 }
 
@@ -44,7 +44,7 @@ macro_rules! slices {
         impl Slices for $scalar {
             fn all_finite(x: &[Self]) -> bool {
                 const EXPONENT: $bits = $exponent;
-                // All of a block without leaving early, which the compiler can do many at a time.
+                // Scan each block without an early exit, so that the compiler can vectorise the loop.
                 let block = |block: &[Self]| {
                     block.iter().fold(false, |bad, x| bad | (x.to_bits() & EXPONENT == EXPONENT))
                 };

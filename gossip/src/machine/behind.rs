@@ -1,19 +1,22 @@
-//! Rounds that others have done without a node, though they should have waited for it.
+//! Detects how many rounds other peers have completed without waiting for this node.
 //!
-//! A node that could not be reached for a while is not waited for. When it is back, it would do all rounds that it has
-//! missed by itself; its driver can let it join anew instead, in the round of the others. That a node is behind is no
-//! proof of that: over a directed ring of n nodes, the one before a slow node may be n − 1 rounds ahead of it while
-//! everybody waits. So the graph says how far another node can come without this one, and only what is beyond counts.
+//! Peers stop waiting for a node that is unreachable. When it returns, it would work through every missed
+//! round alone, so its driver may instead let it rejoin at the others' round.
+//!
+//! Lagging does not prove that the node was skipped. On a directed ring of n nodes, the predecessor of a slow
+//! node can be n − 1 rounds ahead even though every node waits. This module therefore computes from the graph
+//! how far a peer can advance without this node, and counts only the rounds beyond that.
 
 use super::graph::Graph;
 use super::{Barrier, Body, Envelope, Member, Phase, State};
 
-/// Number of rounds that the sender of a message has done without this node, see [`super::Machine::missed`].
+/// Returns the number of rounds that a message's sender has completed without this node. See
+/// [`super::Machine::missed`].
 pub(super) fn missed<T>(state: &State<T>, graph: &Graph, barrier: Barrier, message: &Envelope<T>) -> u64 {
     let Envelope { from, to, body } = message;
     let reached = match body {
         Body::Transfer(transfer) => transfer.round,
-        // Who leaves will never send anything.
+        // A leaving peer reports `u64::MAX`, which is not a real round.
         Body::Progress { round } if *round < u64::MAX => *round,
         _ => return 0,
     };
@@ -26,7 +29,7 @@ pub(super) fn missed<T>(state: &State<T>, graph: &Graph, barrier: Barrier, messa
     reached.saturating_sub(known.max(limit(state, graph, barrier, *from, reached)))
 }
 
-/// The last round that `peer` can begin while everybody waits for this node, as far as it is before `reached`.
+/// Returns the last round that `peer` can start if all nodes wait for this one, capped at `reached`.
 fn limit<T>(state: &State<T>, graph: &Graph, barrier: Barrier, peer: Member, reached: u64) -> u64 {
     let (Some(me), Some(peer)) = (graph.position(state.me), graph.position(peer)) else { return reached };
     let lag = match barrier {
@@ -34,7 +37,7 @@ fn limit<T>(state: &State<T>, graph: &Graph, barrier: Barrier, peer: Member, rea
         Barrier::Synchronous | Barrier::Asynchronous => 0,
     };
     let first = state.round + u64::from(state.phase != Phase::Training);
-    // The first round of which each node cannot send its shares.
+    // For each node, the first round in which it cannot send its shares.
     let mut silent_from = vec![None; graph.live.len()];
     silent_from[me] = Some(first);
     for round in first..reached {
@@ -42,7 +45,7 @@ fn limit<T>(state: &State<T>, graph: &Graph, barrier: Barrier, peer: Member, rea
         let silent: Vec<usize> = (0..graph.live.len()).filter(is_silent).collect();
         let mixing = graph.schedule.mixing(round);
         for share in silent.into_iter().flat_map(|node| mixing.column(node)) {
-            // It has begun the round that it cannot close.
+            // A receiver still starts, and sends in, the round that it cannot finish.
             silent_from[share.to].get_or_insert(round + lag + 1);
         }
         if let Some(from) = silent_from[peer] {

@@ -1,118 +1,122 @@
-//! Events that go into a [`super::Machine`], and actions that come out of it.
+//! The configuration, input events and output actions of a [`super::Machine`].
 
 use super::{Body, Done, Envelope, Member, Membership, Method};
 use crate::{Mass, MixingError, Topology, report::Mode};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Condition on which a node goes on to its next round.
+/// The condition for a node to advance to its next round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
 pub enum Barrier {
-    /// Everything of the round has arrived and has been taken. Transfers are applied in the order of their
-    /// senders, so that without deadlines and evictions the run does not depend on the network.
+    /// Waits until all of the round's transfers have been received and acknowledged. Transfers are applied in
+    /// sender order, so without deadlines or evictions the result does not depend on the network.
     Synchronous,
-    /// Everything up to `rounds` rounds back has arrived; the rest is applied as it comes.
+    /// Waits only for transfers that are at least `rounds` rounds old. Newer transfers are applied as they
+    /// arrive.
     Bounded {
-        /// How far a node may run ahead of what it has not heard of.
+        /// Maximum number of rounds that a node may run ahead of a missing transfer.
         rounds: u64,
     },
-    /// No condition.
+    /// Never waits.
     Asynchronous,
 }
 
 /// Settings that all nodes of a run agree on.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The graph.
+    /// The communication graph.
     pub topology: Arc<dyn Topology>,
-    /// How to mix.
+    /// Push or symmetric mixing.
     pub mode: Mode,
     /// Mixing method.
     pub method: Method,
-    /// Whether every example counts alike, by what the membership says of them, instead of every node.
+    /// Whether to weight nodes by the example counts in the membership, instead of equally.
     pub weighted: bool,
     /// Barrier before the next round.
     pub barrier: Barrier,
     /// The run's seed.
     pub seed: u64,
-    /// The starvation guard: a node sends no more than what leaves it this mass, or its own weight in the
-    /// matrix where that is less (push mode). 0.3 unless there is a reason; 0 turns it off.
+    /// Mass floor of the starvation guard in push mode. A node limits its shares so that it keeps this much
+    /// mass, or its self-weight in the matrix if that is smaller. 0.3 is the recommended value, and 0
+    /// disables the guard.
     pub w_min: f64,
-    /// Milliseconds after which a round goes on without those that are missing; `None` waits for ever.
+    /// Milliseconds after which a round continues without the missing transfers. `None` waits indefinitely.
     pub deadline_ms: Option<u64>,
-    /// Milliseconds until a transfer or a question is repeated; doubles up to eight times this.
+    /// Milliseconds before a transfer or poll is resent. For transfers the delay doubles, up to eight times
+    /// this value.
     pub retry_ms: u64,
 }
 
 impl Config {
-    /// Whether rounds are closed in step, so that what arrives waits for its round.
+    /// Returns whether rounds are synchronous, in which case received transfers are held until their round
+    /// ends.
     pub(super) fn in_step(&self) -> bool {
         self.barrier == Barrier::Synchronous
     }
 }
 
-/// Event in the life of a node.
+/// An input to a peer's state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event<T> {
     /// The node starts, or resumes after a crash with its stored state.
     Start,
-    /// The training that [`Action::Train`] asked for is done.
+    /// The training requested by [`Action::Train`] has finished.
     Trained {
-        /// The round asked for.
+        /// The round that was requested.
         round: u64,
         /// Result of the training.
         done: Done<T>,
     },
     /// A message arrived.
     Received(Envelope<T>),
-    /// Somebody joined, left or was found dead; merged with what is known.
+    /// A peer joined, left or was evicted. The machine merges this with its current membership.
     Membership(Membership),
-    /// A peer cannot be reached at the moment, or can again.
+    /// A peer became unreachable, or reachable again.
     Suspected {
-        /// The peer.
+        /// Id of the peer.
         id: u64,
-        /// Whether the peer is suspected from now on.
+        /// Whether the peer is now considered unreachable.
         suspected: bool,
     },
-    /// This node shall leave in good order.
+    /// This node should leave gracefully.
     Leave,
-    /// The time asked for by [`Action::WakeAt`].
+    /// The timer set by [`Action::WakeAt`] expired.
     Tick,
 }
 
-/// Action that a driver has to carry out, in the order given.
+/// An action for the driver to perform. Actions must be performed in the order returned.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action<T> {
-    /// Send the message; it may be lost.
+    /// Send this message. Delivery may fail silently.
     Send(Envelope<T>),
-    /// Train what [`super::Machine::train_request`] says and answer with [`Event::Trained`].
+    /// Run the training described by [`super::Machine::train_request`], then send [`Event::Trained`].
     Train {
-        /// The round to answer with.
+        /// The round number to pass back.
         round: u64,
     },
-    /// Call with [`Event::Tick`] at this time. Replaces the earlier request.
+    /// Send [`Event::Tick`] at this time. Replaces any earlier timer.
     WakeAt(u64),
-    /// The membership changed. The sum of `account` over the live members is the new epoch's total.
+    /// The membership changed. The sum of `account` over the live members is the new epoch's total mass.
     Epoch {
         /// The new epoch.
         number: u64,
-        /// This node's part of the total.
+        /// This node's part of the total mass.
         account: Mass,
-        /// The topology has no graph over so many nodes: the run's ring takes its place.
+        /// If set, the reason why the topology does not support this number of nodes. A ring is used instead.
         fallback: Option<String>,
     },
-    /// This node was evicted: it does nothing any more. It may come back as its next incarnation, a new
-    /// [`super::Machine`] with mass 1: with its own model when it was merely cut off with others, with a
-    /// sponsor's when it is behind.
+    /// This node was evicted and has stopped. It can rejoin as its next incarnation, in a new
+    /// [`super::Machine`] with mass 1. It keeps its own model if it was only partitioned together with other
+    /// peers, and copies a sponsor's model if it has fallen behind.
     Evicted,
-    /// The node has handed over everything and may be turned off. Evict it from the membership.
+    /// The node has handed over its mass and can shut down. Evict it from the membership.
     Left,
-    /// An event that makes no sense, and why; nothing was changed.
+    /// An invalid event was ignored for this reason. The state is unchanged.
     Ignored(String),
 }
 
-/// Actions of the event that is being handled, in order.
+/// The actions produced while handling the current event, in order.
 #[derive(Debug, Clone)]
 pub(super) struct Outbox<T> {
     from: Member,
@@ -137,27 +141,27 @@ impl<T> Outbox<T> {
     }
 }
 
-/// Why there is no such machine.
+/// An error from creating a peer's state machine.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum MachineError {
-    /// The member does not take part.
-    #[error("member {id} (incarnation {incarnation}) is not live in the membership that it starts with")]
+    /// This node is not a live member.
+    #[error("member {id} (incarnation {incarnation}) is not live in the initial membership")]
     NotAMember {
         /// The member's id.
         id: u64,
         /// The member's incarnation.
         incarnation: u64,
     },
-    /// Symmetric mode over a graph whose matrices are not symmetric.
-    #[error("topology `{0}`: symmetric mode needs symmetric matrices, expected push mode")]
+    /// Symmetric mode was requested for a topology whose matrices are not symmetric.
+    #[error("topology `{0}`: symmetric mode needs symmetric matrices; use push mode")]
     NotSymmetric(&'static str),
-    /// A method of symmetric mode in push mode.
+    /// The mixing method needs symmetric mode, but push mode was requested.
     #[error("{0:?} needs symmetric mode")]
     NotForPush(Method),
-    /// Tracked gradients are means over nodes.
-    #[error("tracked gradients count nodes alike, not examples")]
+    /// Gradient tracking averages over nodes, so it cannot be weighted by examples.
+    #[error("gradient tracking weights all nodes equally and cannot be weighted by examples")]
     NotWeighted,
-    /// No such schedule.
+    /// The mixing schedule cannot be built.
     #[error(transparent)]
     Mixing(#[from] MixingError),
 }

@@ -1,9 +1,11 @@
-//! Symmetric mode: of two neighbours the one with the lower id offers its model, the other answers with
-//! its own, and both move towards the other by the edge's weight. The answer is the decision for both:
-//! an offer that is refused or never arrives changes neither end, so the sum of the models is kept.
-//! Methods with a payload of their own for each link exchange that instead.
+//! Pairwise exchanges in symmetric mode.
 //!
-//! A rule by which the receiver keeps its own share when nothing arrives would be biased.
+//! The neighbour with the lower id offers its model, and the other answers with its own. Each then moves
+//! towards the other by the edge's weight. The answer commits both sides: a rejected or lost offer changes
+//! neither, so the sum of the models is conserved. Methods with a per-link payload exchange that payload
+//! instead of the model.
+//!
+//! Simply letting a receiver keep its own share when nothing arrives would bias the mean.
 
 use super::graph::Graph;
 use super::link::Link;
@@ -13,7 +15,7 @@ use super::public::{counted, make_up};
 use super::{Config, Member, Phase, State};
 use crate::kernel::Scalar;
 
-/// Payloads that the two ends of an exchange gave each other.
+/// The two payloads of an exchange: this node's and the peer's.
 #[derive(Clone, Copy)]
 pub(super) struct Ends<'a, T> {
     pub(super) mine: &'a [T],
@@ -35,7 +37,7 @@ pub(super) fn offer<T: Scalar>(state: &mut State<T>, config: &Config, column: Ve
     }
 }
 
-/// A node's round, as far as it decides about exchanges.
+/// The parts of a node's round state that determine how it handles exchanges.
 pub(super) struct Exchange<'a, T> {
     pub(super) graph: &'a Graph,
     pub(super) round: u64,
@@ -45,7 +47,8 @@ pub(super) struct Exchange<'a, T> {
 }
 
 impl<T: Scalar> Exchange<'_, T> {
-    /// Answers an offer with the model as it is, or, in step, as it was when the round was trained.
+    /// Answers an offer with the current model, or in synchronous mode with the model as it was after this
+    /// round's training. Returns `None` if the offer must wait.
     pub(super) fn answer(
         &self,
         mixer: &mut Mixer<'_, T>,
@@ -69,7 +72,7 @@ impl<T: Scalar> Exchange<'_, T> {
             return Some(Verdict::Refused(Refusal::Disagreement));
         }
         if method.by_link() {
-            // Nothing to give, which happens when the membership has just changed: nothing is taken either.
+            // Just after a membership change there may be no payload to send, so reject the offer.
             let Some(mine) = link.owed.take() else { return late };
             link.exchanged(method, &mine, &offer.payload);
             return Some(Verdict::Answered(mine));
@@ -79,7 +82,8 @@ impl<T: Scalar> Exchange<'_, T> {
         Some(Verdict::Answered(mine))
     }
 
-    /// The offering end of an exchange that the other end has decided. An error says why the answer is ignored.
+    /// Completes an exchange on the offering side once the peer has answered. An error explains why the
+    /// answer was ignored.
     pub(super) fn answered(
         &self,
         mixer: &mut Mixer<'_, T>,
@@ -99,7 +103,7 @@ impl<T: Scalar> Exchange<'_, T> {
             Content::Offer { weight } if sound => mixer.move_towards(peer, offer, weight, ends),
             _ => {
                 return Err(format!(
-                    "peer {peer} answered with a payload that is not finite or of another shape"
+                    "peer {peer} answered with a payload that is not finite or has the wrong length"
                 ));
             }
         }

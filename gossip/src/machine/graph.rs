@@ -1,12 +1,13 @@
-//! The topology laid over the live members: the neighbours of a node in each round, and their weights.
+//! Maps the topology onto the live members, giving a node's neighbours and weights in each round.
 //!
-//! It follows from the settings and the membership, so it is not stored, and is made anew with each epoch.
+//! The graph is derived from the configuration and the membership. It is rebuilt for each epoch and never
+//! stored.
 
 use super::{Config, MachineError, Member, Method, Mode};
 use crate::{Params, Schedule, Share, make};
 use std::sync::Arc;
 
-/// The graph of an epoch, as one node sees it.
+/// One node's view of the graph in one epoch.
 #[derive(Debug, Clone)]
 pub(super) struct Graph {
     pub(super) me: Member,
@@ -16,13 +17,13 @@ pub(super) struct Graph {
 }
 
 impl Graph {
-    /// Receivers of a round with their weights.
+    /// Returns this node's receivers in `round`, with their weights.
     pub(super) fn column(&self, round: u64) -> Vec<(Member, f64)> {
         let Some(position) = self.position(self.me) else { return Vec::new() };
         self.others(self.schedule.mixing(round).column(position))
     }
 
-    /// Senders of a round with their weights.
+    /// Returns this node's senders in `round`, with their weights.
     pub(super) fn row(&self, round: u64) -> Vec<(Member, f64)> {
         let Some(position) = self.position(self.me) else { return Vec::new() };
         self.others(&self.schedule.mixing(round).row(position))
@@ -33,7 +34,7 @@ impl Graph {
         with_member.filter(|(peer, _)| *peer != self.me).collect()
     }
 
-    /// Whether the edge to `peer` has that weight in that round as this node sees it.
+    /// Returns whether this node also assigns `weight` to its edge with `peer` in `round`.
     pub(super) fn agrees(&self, peer: u64, round: u64, weight: f64) -> bool {
         let at = |id| self.live.binary_search_by_key(&id, |member| member.id).ok();
         let (Some(peer), Some(me)) = (at(peer), at(self.me.id)) else { return false };
@@ -46,7 +47,7 @@ impl Graph {
     }
 }
 
-/// The schedule over so many nodes.
+/// Builds the schedule for `nodes` nodes and validates it against the mode and method.
 pub(super) fn schedule(config: &Config, nodes: usize) -> Result<Schedule, MachineError> {
     let schedule = Schedule::new(Arc::clone(&config.topology), nodes, config.seed)?;
     if config.mode == Mode::Push && !matches!(config.method, Method::Average | Method::Tracking) {
@@ -61,11 +62,11 @@ pub(super) fn schedule(config: &Config, nodes: usize) -> Result<Schedule, Machin
     Ok(schedule)
 }
 
-/// The graph that replaces a topology without one over so many nodes: a ring, or for relayed sums a path.
+/// Builds the fallback for a topology that does not support `nodes` nodes: a ring, or a path for RelaySum.
 pub(super) fn ring(config: &Config, nodes: usize) -> Schedule {
     let name = match (config.mode, config.method) {
         (Mode::Push, _) => "directed-ring",
-        // Relayed sums need a tree.
+        // RelaySum needs a tree.
         (_, Method::Relay) => "path",
         _ => "ring",
     };

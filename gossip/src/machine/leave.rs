@@ -1,7 +1,7 @@
-//! Leaving in good order: settle every link, hand everything to one neighbour, go.
+//! Graceful departure: a node settles every link, hands its numerator and mass to one neighbour, and stops.
 //!
-//! Every neighbour must say that its link is closed before the rest is handed over as an ordinary transfer,
-//! and the leaver is gone when that is acknowledged. So the total does not change.
+//! Every neighbour must confirm that its link is closed. The node then sends what it holds as an ordinary
+//! transfer and stops once that is acknowledged, so the total mass is unchanged.
 
 use super::events::Outbox;
 use super::link::Link;
@@ -9,7 +9,7 @@ use super::message::{Body, Content, Payload};
 use super::{Action, Config, Mass, Member, Mode, Phase, State, transfer::repeat};
 use crate::kernel::Scalar;
 
-/// Begins to leave, unless the node is leaving or gone.
+/// Starts leaving, unless the node is already leaving or has stopped.
 pub(super) fn begin<T>(state: &mut State<T>, now: u64) {
     if matches!(state.phase, Phase::Training | Phase::Waiting { .. }) {
         state.phase = Phase::Leaving;
@@ -19,7 +19,7 @@ pub(super) fn begin<T>(state: &mut State<T>, now: u64) {
     }
 }
 
-/// Closes the link to a peer that leaves, and says so once nothing is under way to it.
+/// Closes the link to a leaving peer, and confirms this once no transfer to that peer is in flight.
 pub(super) fn peer_leaves<T>(state: &mut State<T>, from: Member, outbox: &mut Outbox<T>) {
     state.link_mut(from.id, |link| link.closed = true);
     state.expected.retain(|(_, id)| *id != from.id);
@@ -29,13 +29,14 @@ pub(super) fn peer_leaves<T>(state: &mut State<T>, from: Member, outbox: &mut Ou
     }
 }
 
-/// Whether the node is leaving and all its links are settled and closed.
+/// Returns whether the node is leaving and all its links are settled and closed.
 pub(super) fn is_ready<T>(state: &State<T>) -> bool {
     let open = |link: &Link<T>| link.under_way.is_some() || !link.closed_to_us;
     state.phase == Phase::Leaving && !state.links.values().any(open)
 }
 
-/// Takes the next step of a node that is ready and has mixed all that it held: the hand-over, then out.
+/// Hands over the remaining mass, or stops if none remains. The node must be ready and must have mixed all
+/// held transfers.
 pub(super) fn depart<T: Scalar>(state: &mut State<T>, config: &Config, now: u64, outbox: &mut Outbox<T>) {
     let empty = config.mode == Mode::Symmetric || state.w == Mass::ZERO;
     if empty || state.links.is_empty() {

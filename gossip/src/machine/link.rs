@@ -1,12 +1,12 @@
-//! The ledger of one link: at most one transfer under way, numbered, repeated until its verdict, and
-//! settled exactly once at the other end.
+//! The ledger of one link. At most one transfer is in flight. It is numbered, resent until its verdict
+//! arrives, and settled exactly once by the receiver.
 //!
-//! The verdict is part of what the receiver remembers. A refusal uses up the number as an acceptance
-//! does: otherwise a copy that arrives after the sender has taken its share back could still be applied,
-//! and the mass would be there twice.
+//! The receiver stores its verdict. A rejection consumes the sequence number just as an acceptance does.
+//! Otherwise a duplicate could be applied after the sender had taken its share back, which would count the
+//! mass twice.
 //!
-//! Damaged frames are lost, never refused, and a repetition is answered before anything else is looked at: a
-//! transfer that was applied under an older membership must not be refused under a newer one.
+//! Corrupt frames are treated as lost, never as rejected. A duplicate is answered before any other check,
+//! because a transfer that was applied under an older membership must not be rejected under a newer one.
 
 use super::message::{Content, Payload, Transfer, Verdict};
 use super::{Member, Vector};
@@ -17,43 +17,44 @@ use std::collections::BTreeMap;
 /// Links of a node, by the id of the peer.
 pub(super) type Links<T> = BTreeMap<u64, Link<T>>;
 
-/// Both directions between two members.
+/// The state of both directions between this node and one peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Link<T> {
     pub(super) peer: Member,
-    /// Number of the last transfer begun.
+    /// Sequence number of the last transfer sent.
     seq: u64,
     pub(super) under_way: Option<UnderWay<T>>,
-    /// Mass handed to the link, less what was taken back: what `peer` has or will have.
+    /// Total mass sent on this link minus refunds. `peer` has received or will receive this amount.
     pub(super) sent: Mass,
-    /// Number of the last transfer settled here, and what became of it.
+    /// Sequence number of the last incoming transfer that was settled. The next field is its verdict.
     last: u64,
     pub(super) verdict: Option<Verdict<T>>,
-    /// Mass taken from the link.
+    /// Total mass accepted from the peer.
     pub(super) received: Mass,
-    /// A transfer that has to wait for this node's round.
+    /// An incoming transfer that must wait until this node reaches its round or epoch.
     pub(super) waiting: Option<Transfer<T>>,
-    /// The last round of which nothing of the peer's is to come.
+    /// The latest round for which no more transfers will come from the peer.
     pub(super) heard: Option<u64>,
-    /// Unreachable at the moment: nothing new is begun, and nobody waits for it.
+    /// Whether the peer is currently unreachable. If so, this node starts no transfer to it and does not wait
+    /// for it.
     pub(super) suspected: bool,
-    /// The peer is leaving.
+    /// Whether the peer is leaving.
     pub(super) closed: bool,
-    /// The peer closed the link to this node, which is leaving.
+    /// Whether the peer has confirmed closing the link while this node leaves.
     pub(super) closed_to_us: bool,
-    /// Last state known of the peer: `x̂_j − x̂_i` as of the last exchange, or its relayed sum. Empty:
-    /// nothing.
+    /// `x̂_j − x̂_i` as of the last exchange, or the peer's last relayed sum. Empty before the first
+    /// exchange.
     pub(super) got: Vector<T>,
-    /// Payload owed to the peer in the next exchange.
+    /// The payload to send to the peer in the next exchange.
     pub(super) owed: Owed<T>,
 }
 
-/// Payload owed to a peer in the next exchange.
+/// The payload that is pending for a peer's next exchange.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Owed<T> {
-    /// Nothing yet: the peer knows nothing of this node.
+    /// Nothing has been sent yet, so the peer knows nothing about this node.
     Untold,
-    /// Nothing more than the peer has, or is under way.
+    /// Everything has been sent or is in flight.
     Settled,
     This(Payload<T>),
 }
@@ -70,7 +71,7 @@ impl<T> Owed<T> {
     }
 }
 
-/// A transfer without a verdict yet.
+/// An outgoing transfer that is awaiting its verdict.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct UnderWay<T> {
     pub(super) transfer: Transfer<T>,
@@ -78,14 +79,14 @@ pub(super) struct UnderWay<T> {
     pub(super) attempts: u32,
 }
 
-/// Standing of an arriving transfer in the receiver's ledger.
+/// How an incoming transfer relates to the receiver's ledger.
 #[derive(Debug, PartialEq)]
 pub(super) enum Arrival<T> {
-    /// The next transfer: to be settled.
+    /// The next transfer in sequence, which must be settled.
     Next,
-    /// Settled before, with this verdict.
+    /// A duplicate of the last transfer, which was settled with this verdict.
     Repeated(Verdict<T>),
-    /// Settled before the last one, or from the future: of no use.
+    /// An older or out-of-sequence transfer, which is ignored.
     Void,
 }
 
@@ -109,12 +110,12 @@ impl<T: Scalar> Link<T> {
         }
     }
 
-    /// Whether a transfer may be begun.
+    /// Returns whether a new transfer can be started.
     pub(super) fn free(&self) -> bool {
         self.under_way.is_none() && !self.suspected && !self.closed
     }
 
-    /// Begins a transfer. The mass leaves the node for the link.
+    /// Starts a transfer and records its mass as sent.
     pub(super) fn begin(
         &mut self,
         round: u64,
@@ -129,13 +130,15 @@ impl<T: Scalar> Link<T> {
         self.under_way.insert(UnderWay { transfer, retry_at: 0, attempts: 0 })
     }
 
-    /// The transfer whose verdict this is, which is then over; `None` if that was known.
+    /// Completes and returns the in-flight transfer `seq`. Returns `None` if its verdict was already
+    /// processed.
     pub(super) fn conclude(&mut self, seq: u64) -> Option<Transfer<T>> {
         let matches = self.under_way.as_ref().is_some_and(|under_way| under_way.transfer.seq == seq);
         matches.then(|| self.under_way.take().map(|under_way| under_way.transfer)).flatten()
     }
 
-    /// Takes back what has no verdict: after a refusal, or when the peer is fenced.
+    /// Records the refund of a transfer that was rejected or whose receiver was evicted, and returns its
+    /// mass.
     pub(super) fn refund(&mut self, transfer: &Transfer<T>) -> Mass {
         let mass = mass_of(transfer.content);
         self.sent -= mass;
@@ -150,7 +153,7 @@ impl<T: Scalar> Link<T> {
         }
     }
 
-    /// Settles the next transfer, for ever.
+    /// Records the final verdict on the next incoming transfer.
     pub(super) fn settle(&mut self, transfer: &Transfer<T>, verdict: Verdict<T>) {
         debug_assert_eq!(transfer.seq, self.last + 1, "transfers are settled in order");
         self.last = transfer.seq;
@@ -161,17 +164,17 @@ impl<T: Scalar> Link<T> {
         self.note(transfer.round);
     }
 
-    /// Nothing of this round or an earlier one is to come from the peer.
+    /// Records that the peer will send no more transfers for `round` or earlier.
     pub(super) fn note(&mut self, round: u64) {
         self.heard = self.heard.max(Some(round));
     }
 
-    /// Number of the last transfer that was settled here.
+    /// Returns the sequence number of the last incoming transfer that was settled.
     pub(super) fn last(&self) -> u64 {
         self.last
     }
 
-    /// Whether the transfer of that number was settled here and not refused.
+    /// Returns whether the incoming transfer `seq` was settled and not rejected.
     pub(super) fn has_taken(&self, seq: u64) -> bool {
         let refused = matches!(self.verdict, Some(Verdict::Refused(_)));
         seq <= self.last && !(refused && seq == self.last)
@@ -179,7 +182,7 @@ impl<T: Scalar> Link<T> {
 }
 
 impl<T> Link<T> {
-    /// Every vector that the link holds, in a fixed order.
+    /// Returns every vector that the link holds, in a fixed order.
     pub(super) fn vectors(&mut self) -> impl Iterator<Item = &mut Vector<T>> {
         let under_way = self.under_way.as_mut().map(|under_way| &mut under_way.transfer.payload);
         let answered = match &mut self.verdict {

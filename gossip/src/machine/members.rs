@@ -1,19 +1,20 @@
-//! Changes of the membership: fencing those who are gone, meeting those who are new, coming back.
+//! Handles membership changes: fences off evicted peers and opens links to new ones.
 //!
-//! The total after a crash does not follow from what the crashed peer held: a transfer that it had applied
-//! and passed on, but whose acknowledgement was lost, comes back to its sender as well. The total is the sum
-//! of the accounts: what was there, less what the crashed held and its unsettled transfers, plus what came
-//! back twice. It may be above the number of peers, which does no harm to the models.
+//! The total mass after a crash cannot be derived from what the crashed peer held. If that peer applied and
+//! forwarded a transfer but its acknowledgement was lost, the sender also gets a refund. The total is
+//! therefore defined as the sum of the accounts: the previous total, minus the crashed peer's mass and
+//! unsettled transfers, plus any duplicated refunds. It can exceed the number of peers, which does not harm
+//! the models.
 //!
-//! Mass is never carried into a new incarnation, since every transfer without a verdict would count twice.
-//! Whoever comes back does so with mass 1: with its own model after a partition, or with a sponsor's copy.
+//! Mass never carries over to a new incarnation, because every unsettled transfer would count twice. A
+//! returning peer starts with mass 1, and with its own model (after a partition) or a copy of a sponsor's.
 
 use super::link::Link;
 use super::vector::Pool;
 use super::{Action, Config, Member, State};
 use crate::kernel::Scalar;
 
-/// The action that publishes the epoch and this node's account in it.
+/// Returns the action that publishes the epoch and this node's account.
 pub(super) fn announcement<T>(state: &State<T>, fallback: Option<String>) -> Action<T> {
     Action::Epoch { number: state.membership.epoch(), account: state.account, fallback }
 }
@@ -26,7 +27,7 @@ pub(super) fn open_links<T: Scalar>(state: &mut State<T>, live: &[Member]) {
     }
 }
 
-/// Fences every peer that is not live any more.
+/// Fences off every peer that is no longer live.
 pub(super) fn fence_gone<T: Scalar>(state: &mut State<T>, config: &Config, pool: &mut Pool<T>) {
     let known = state.links.values().map(|link| link.peer);
     let gone: Vec<Member> = known.filter(|peer| !state.membership.is_live(*peer)).collect();
@@ -35,8 +36,8 @@ pub(super) fn fence_gone<T: Scalar>(state: &mut State<T>, config: &Config, pool:
     }
 }
 
-/// Cuts the link for ever. What has no verdict comes back; from now on the node answers for what the
-/// evicted has of it, and no longer for what it has of the evicted.
+/// Removes the link to `peer` permanently and refunds any unsettled transfer. The node's account is adjusted
+/// by the net mass that it received over the link.
 fn fence<T: Scalar>(state: &mut State<T>, config: &Config, pool: &mut Pool<T>, peer: Member) {
     let Some(mut link) = state.links.remove(&peer.id) else { return };
     if let Some(under_way) = link.under_way.take() {

@@ -1,31 +1,32 @@
-//! Membership: a value that peers merge in any order and all end up with, without a vote.
+//! The membership: a value that peers can merge in any order and that converges without a vote.
 //!
-//! A member is an id and an incarnation. An eviction is for ever for that incarnation; a higher
-//! incarnation of the same id is another member. Mass is fenced link by link, so peers
-//! may learn of a change at different times, and in different order, and still lose nothing.
+//! A member is an id plus an incarnation. An eviction is permanent for that incarnation, and a higher
+//! incarnation of the same id is a different member. Mass is fenced link by link, so no mass is lost when
+//! peers learn of changes at different times or in different orders.
 //!
-//! Messages carry no epoch that has to match: survivors hear of an eviction at different times, and every
-//! change would refuse sound transfers between them. A transfer is void only if its sender or receiver is an
+//! Messages do not need a matching epoch. Peers learn of an eviction at different times, so such a check
+//! would reject valid transfers after every change. A transfer is void only if its sender or receiver is an
 //! evicted incarnation.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// One life of a peer.
+/// One incarnation of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Member {
-    /// Stays the same over restarts.
+    /// The peer's id, which is stable across restarts.
     pub id: u64,
-    /// Grows by at least 1 each time the peer comes back after it was evicted.
+    /// Increases by at least 1 each time the peer rejoins after an eviction.
     pub incarnation: u64,
 }
 
-/// Ordered so that the later fact wins: a higher incarnation over a lower one, gone over live.
+/// A peer's status, ordered so that newer information wins: a higher incarnation beats a lower one, and
+/// evicted beats live.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct MemberStatus {
     incarnation: u64,
     gone: bool,
-    /// Number of examples that the member trains on; 0: not told.
+    /// Number of examples that the member trains on, or 0 if unknown.
     examples: u64,
 }
 
@@ -34,15 +35,15 @@ struct MemberStatus {
 pub struct Membership(BTreeMap<u64, MemberStatus>);
 
 impl Membership {
-    /// All of them live.
+    /// Creates a membership in which all `members` are live.
     pub fn new(members: impl IntoIterator<Item = Member>) -> Self {
         let mut membership = Self::default();
         members.into_iter().for_each(|member| membership.admit(member));
         membership
     }
 
-    /// A number that grows with every change: the epoch. Two peers of equal epoch may know different
-    /// changes; after merging they know both, and the epoch is higher.
+    /// Returns the epoch, a number that increases with every join or eviction. Two peers with the same epoch
+    /// may know different changes. After merging they know both, and the epoch is higher.
     pub fn epoch(&self) -> u64 {
         self.0.values().map(|status| 1 + 2 * status.incarnation + u64::from(status.gone)).sum()
     }
@@ -52,12 +53,12 @@ impl Membership {
         self.note(member.id, MemberStatus { incarnation: member.incarnation, gone: false, examples: 0 });
     }
 
-    /// Records that a member left, crashed or was cut off: for ever.
+    /// Permanently records that a member left, crashed or was partitioned away.
     pub fn evict(&mut self, member: Member) {
         self.note(member.id, MemberStatus { incarnation: member.incarnation, gone: true, examples: 0 });
     }
 
-    /// Takes over all that `other` knows later; says whether anything changed.
+    /// Merges newer information from `other`. Returns whether anything changed.
     pub fn merge(&mut self, other: &Self) -> bool {
         let mut changed = false;
         for (id, status) in &other.0 {
@@ -73,22 +74,21 @@ impl Membership {
         before != Some(known)
     }
 
-    /// Notes the number of examples that a live member trains on: its weight where every example counts
-    /// alike.
+    /// Records a live member's number of training examples, which sets its weight in example-weighted runs.
     pub fn weigh(&mut self, member: Member, examples: u64) {
         if self.is_live(member) {
             self.note(member.id, MemberStatus { incarnation: member.incarnation, gone: false, examples });
         }
     }
 
-    /// Number of examples that a member trains on; 0 if nobody said so.
+    /// Returns a member's number of training examples, or 0 if unknown.
     pub fn examples(&self, member: Member) -> u64 {
         let known = self.0.get(&member.id).filter(|known| known.incarnation == member.incarnation);
         known.map_or(0, |known| known.examples)
     }
 
-    /// Factor on the changes of a live member with which, in the sum over all, every example counts alike:
-    /// `n · examples / Σ examples`, exactly 1 where all have as many.
+    /// Returns `n · examples / Σ examples`, the factor on a live member's changes that weights all examples
+    /// equally. It is exactly 1 if all members have the same number of examples.
     pub fn weight(&self, member: Member) -> f64 {
         let live = self.0.values().filter(|status| !status.gone);
         let (n, all) = live.fold((0, 0_u128), |(n, all), status| (n + 1, all + u128::from(status.examples)));
@@ -96,30 +96,30 @@ impl Membership {
         if own == all { 1.0 } else { own as f64 / all as f64 }
     }
 
-    /// Everybody of whom something is known, by ascending id, and whether that incarnation is over.
+    /// Returns every known member in id order, with whether it has been evicted.
     pub fn all(&self) -> impl Iterator<Item = (Member, bool)> {
         self.0.iter().map(|(id, status)| (Member { id: *id, incarnation: status.incarnation }, status.gone))
     }
 
-    /// Live members, by ascending id: their order gives the positions in the topology.
+    /// Returns the live members in id order, which is also their order in the topology.
     pub fn live(&self) -> Vec<Member> {
         let live = self.0.iter().filter(|(_, status)| !status.gone);
         live.map(|(id, status)| Member { id: *id, incarnation: status.incarnation }).collect()
     }
 
-    /// Whether that incarnation takes part.
+    /// Returns whether this incarnation is live.
     pub fn is_live(&self, member: Member) -> bool {
         let same = |known: &MemberStatus| known.incarnation == member.incarnation && !known.gone;
         self.0.get(&member.id).is_some_and(same)
     }
 
-    /// Whether that incarnation is known to be over.
+    /// Returns whether this incarnation is known to be evicted or superseded.
     pub fn is_gone(&self, member: Member) -> bool {
         let later = |known: &MemberStatus| (known.incarnation, known.gone) >= (member.incarnation, true);
         self.0.get(&member.id).is_some_and(later)
     }
 
-    /// The member as which `id` may come back: its next incarnation.
+    /// Returns the next incarnation of `id`, under which that peer can rejoin.
     pub fn next(&self, id: u64) -> Member {
         let incarnation = self.0.get(&id).map_or(0, |status| status.incarnation + 1);
         Member { id, incarnation }
@@ -164,7 +164,7 @@ mod tests {
         right.evict(b);
         right.weigh(b, 7);
         assert_eq!((right.weight(a), right.examples(b)), (1.0, 0));
-        // Numbers of examples are not forgotten when somebody admits the member again.
+        // Admitting the member again keeps its example count.
         left.admit(a);
         assert_eq!(left.examples(a), 30);
     }

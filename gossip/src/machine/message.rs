@@ -1,13 +1,13 @@
-//! Messages between peers. A driver puts them on the wire and checks the frame (checksum, size); a frame that
-//! fails there counts as lost.
+//! Messages between peers. The driver serialises them and validates each frame's checksum and size. An
+//! invalid frame counts as lost.
 
 use super::{Member, Membership, Vector};
 use crate::Mass;
 use serde::{Deserialize, Serialize};
 use std::{ops::Deref, sync::Arc};
 
-/// A vector that is shared between the ledger and the messages made of it, and the words that travel in its
-/// place where it is compressed. Both ends compute with the vector.
+/// A vector shared between the ledger and the messages that carry it. If it is compressed, it also holds the
+/// encoded form that is sent. Both ends compute with the decoded vector.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Payload<T> {
     pub(super) values: Vector<T>,
@@ -31,17 +31,17 @@ impl From<Words> for Vec<u32> {
 }
 
 impl<T> Payload<T> {
-    /// A vector that travels as `words`, of which the other end's driver makes the same vector.
+    /// Creates a compressed payload. The receiver's driver must decode `words` to the same `values`.
     pub fn packed(values: Vec<T>, words: Vec<u32>) -> Self {
         Self { values: values.into(), words: Some(words.into()) }
     }
 
-    /// The words that travel, unless the vector does.
+    /// Returns the encoded form, or `None` if the vector is sent uncompressed.
     pub fn words(&self) -> Option<&[u32]> {
         self.words.as_ref().map(|words| &*words.0)
     }
 
-    /// The vector.
+    /// Returns the decoded vector.
     pub fn vector(&self) -> &Vector<T> {
         &self.values
     }
@@ -66,7 +66,7 @@ impl<T> Deref for Payload<T> {
     }
 }
 
-/// A message with its ends. Both incarnations count: a message to or from another life is void.
+/// A message with its sender and receiver. A message to or from an outdated incarnation is void.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Envelope<T> {
     /// The sender.
@@ -77,45 +77,45 @@ pub struct Envelope<T> {
     pub body: Body<T>,
 }
 
-/// The messages.
+/// The content of a message between peers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Body<T> {
-    /// Something that must take effect exactly once. Repeated with the same bytes until its verdict.
+    /// A transfer that must take effect exactly once. It is resent unchanged until its verdict arrives.
     Transfer(Transfer<T>),
-    /// Verdict on the transfer with that number: final, and the same for each repetition.
+    /// The receiver's final verdict on a transfer. Every duplicate gets the same verdict.
     Verdict {
-        /// The transfer's number.
+        /// The transfer's sequence number.
         seq: u64,
         /// The verdict.
         verdict: Verdict<T>,
     },
-    /// Asks whether anything of a round up to this one is still to come.
+    /// Asks the peer up to which round it has finished sending.
     Poll,
-    /// Nothing of this round or an earlier one is to come.
+    /// Answers a poll: no more transfers will come for this round or earlier.
     Progress {
         /// The sender's last settled round on this link.
         round: u64,
     },
-    /// The sender is leaving: settle what is under way to it and start nothing new.
+    /// The sender is leaving. The receiver must settle its in-flight transfer and start no new one.
     Leave,
-    /// Nothing is under way to the leaver, and nothing will be.
+    /// Confirms to a leaving peer that no transfer to it is in flight or will be started.
     Closed,
-    /// The sender's membership, because the receiver does not seem to know it.
+    /// The sender's membership, sent when the receiver appears to have an outdated one.
     Membership(Membership),
 }
 
 /// The content of [`Body::Transfer`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Transfer<T> {
-    /// 1, 2, … on this link, between these incarnations.
+    /// Sequence number on this link between these incarnations, starting at 1.
     pub seq: u64,
     /// The sender's round.
     pub round: u64,
-    /// The sender's epoch: tracked gradients of another one are void.
+    /// The sender's epoch. Tracked gradients from a different epoch are void.
     pub epoch: u64,
     /// Meaning of the payload.
     pub content: Content,
-    /// A share of the numerator, the whole model, or what else the method exchanges.
+    /// A share of the numerator, the whole model, or the method's per-link payload.
     pub payload: Payload<T>,
 }
 
@@ -127,8 +127,8 @@ pub enum Content {
         /// Mass of the share, above 0.
         mass: Mass,
     },
-    /// The sender's model, or what else the method exchanges; both ends move towards the other's by this
-    /// weight (symmetric mode).
+    /// An offer to exchange models or per-link payloads (symmetric mode). Each end moves towards the other by
+    /// `weight`.
     Offer {
         /// The edge's weight in the sender's round.
         weight: f64,
@@ -138,28 +138,28 @@ pub enum Content {
 /// Final outcome of a transfer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Verdict<T> {
-    /// A share was taken.
+    /// The share was accepted.
     Applied,
-    /// An offer was taken; this is what the answerer had in its place.
+    /// The offer was accepted, and this is the receiver's payload in return.
     Answered(Payload<T>),
-    /// Nothing was done and nothing will be: the sender takes a share back.
+    /// The transfer was permanently rejected. The sender takes back its share.
     Refused(Refusal),
 }
 
-/// Why a transfer was refused.
+/// The reason why a transfer was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// Another number of parameters.
-    #[error("the payload has another number of parameters")]
+    /// The payload has the wrong number of parameters.
+    #[error("the payload has the wrong number of parameters")]
     Shape,
-    /// Not a number, infinite, or a mass that is not positive.
+    /// The payload contains NaN or infinity, or its mass is not positive.
     #[error("the payload is not finite or its mass is not positive")]
     NotFinite,
-    /// Push mode talks to symmetric mode, or the ends do not agree on the edge's weight or, where it matters,
-    /// on who takes part.
-    #[error("the ends do not agree on mode, weight or members")]
+    /// The two ends disagree on the mode, on the edge's weight, or on the membership where the method depends
+    /// on it.
+    #[error("the two peers disagree on the mode, the edge weight or the membership")]
     Disagreement,
-    /// The receiver closed that round without it.
+    /// The receiver has already closed that round.
     #[error("the round is over")]
     Late,
 }

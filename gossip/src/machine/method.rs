@@ -1,20 +1,20 @@
-//! Mixing methods: the work of a node between training and mixing, and its memory between rounds. All of it
-//! is part of [`super::State`], so that one record holds the model, the mass, the ledger and this.
+//! Mixing methods: what a node computes between training and mixing, and the state that it keeps between
+//! rounds. That state is part of [`super::State`], so one record holds it together with the model, the mass
+//! and the ledger.
 //!
-//! **Tracking**: the machine mixes (x, y) of length 2d over one ledger. Local steps have `c = y − g` added to
-//! each gradient, with g the node's own mean gradient of the last round. After K steps of size η the mean
-//! gradient is `−change/(ηK) − c`, and y gets its difference from the last one, so that Σy = Σg to rounding,
-//! whatever c was when the steps were taken. One step a round is the textbook rule, more is the correction
-//! form.
+//! **Gradient tracking** mixes (x, y), of length 2d, over one ledger. Local steps add `c = y − g` to each
+//! gradient, where g is the node's mean gradient in the previous round. After K steps of size η, the new mean
+//! gradient is `−change/(ηK) − c`. Its difference from the previous one is added to y, so Σy = Σg up to
+//! rounding, whatever c was during the steps. One step per round gives the textbook algorithm, and several
+//! steps give the correction form.
 //!
-//! Tracking begins anew with each epoch. What a peer that is gone had of y cannot be had back, and to take
-//! back what a link had carried would return all of a circulating y to one node at once. So y and g are
-//! dropped, y of another epoch is void, and a share of an older epoch goes back to its sender with its x and
-//! w. A message of a newer epoch waits until the receiver knows it.
+//! Tracking restarts in each epoch. An evicted peer's part of y cannot be recovered, and reversing a link's
+//! past transfers would return all of a circulating y to one node at once. So y and g are reset, y from
+//! another epoch is void, and a share from an older epoch is refunded with only its x and w. A message from a
+//! newer epoch waits until the receiver reaches that epoch.
 //!
-//! What is kept here belongs to the machine rather than to its driver: a driver trains what it is asked for
-//! and packs what it is given. Compressed payloads hold the decoded vector and its words: the machine
-//! computes with the one, the wire carries the other.
+//! The machine owns this state, and the driver only trains and compresses on request. A compressed payload
+//! holds both the decoded vector, which the machine computes with, and the encoded form, which is sent.
 
 use super::{
     Config, Payload, Phase, State, Vector, graph::Graph, link::Owed, own::OwnMemory, public::owe,
@@ -24,37 +24,38 @@ use crate::kernel::{Scalar, add, axpy};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Mixing method: the vectors that nodes exchange, and how.
+/// The mixing method, which determines the vectors that nodes exchange. d is the number of model parameters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
 pub enum Method {
-    /// Models, or shares of them: d parameters to each neighbour.
+    /// Exchanges models, or shares of them. Sends d values to each neighbour.
     #[default]
     Average,
-    /// Models; local steps are pulled along by a quasi-global momentum (Lin et al. 2021, arXiv:2102.04761):
-    /// `m ← θ m + (1 − θ) (x − x⁺)/η` over the whole round.
+    /// Exchanges models, and adds a quasi-global momentum to the local steps (Lin et al. 2021,
+    /// arXiv:2102.04761). After each round, `m ← θ m + (1 − θ) (x − x⁺)/η`.
     Momentum {
-        /// θ.
+        /// Momentum coefficient θ.
         theta: f64,
     },
-    /// The model and a second vector `y` that follows the mean gradient (gradient tracking, Push-DIGing:
-    /// Nedić, Olshevsky and Shi 2017, arXiv:1607.03218): 2d to each neighbour. Local steps have
-    /// `c = y − g` added to each gradient, where `g` is the node's own mean gradient of the last round
-    /// (for several steps a round: Liu et al. 2023, arXiv:2301.01313). `Σ y = Σ g` always.
+    /// Exchanges the model and a vector `y` that tracks the mean gradient (gradient tracking and Push-DIGing;
+    /// Nedić, Olshevsky and Shi 2017, arXiv:1607.03218). Sends 2d values to each neighbour.
+    ///
+    /// Local steps add `c = y − g` to each gradient, where `g` is the node's mean gradient in the previous
+    /// round (for several steps per round, see Liu et al. 2023, arXiv:2301.01313). `Σ y = Σ g` always holds.
     Tracking,
-    /// Differences of public copies, compressed (CHOCO-SGD: Koloskova, Stich and Jaggi 2019,
-    /// arXiv:1902.00340): `x ← x + γ Σ_j W_ij (x̂_j − x̂_i)`.
+    /// Exchanges compressed updates to each node's public copy `x̂` of its model (CHOCO-SGD; Koloskova, Stich
+    /// and Jaggi 2019, arXiv:1902.00340). The mixing step is `x ← x + γ Σ_j W_ij (x̂_j − x̂_i)`.
     Compressed {
         /// Consensus step γ.
         gamma: f64,
     },
-    /// Sums of models along a tree, with how many they are (RelaySum: Vogels et al. 2021,
-    /// arXiv:2110.04175): d + 1 to each neighbour.
+    /// Relays sums of models along a tree, each with a count (RelaySum; Vogels et al. 2021,
+    /// arXiv:2110.04175). Sends d + 1 values to each neighbour.
     Relay,
 }
 
 impl Method {
-    /// Scalars to each neighbour, for a model of d; what is compressed has fewer on the wire.
+    /// Returns the number of values sent to each neighbour for a model of `d` parameters, before compression.
     pub fn scalars(self, d: usize) -> usize {
         match self {
             Self::Tracking => 2 * d,
@@ -63,37 +64,37 @@ impl Method {
         }
     }
 
-    /// Whether each link has a payload of its own, instead of one model for all.
+    /// Returns whether each link has its own payload, rather than all links sharing the model.
     pub(super) fn by_link(self) -> bool {
         matches!(self, Self::Compressed { .. } | Self::Relay)
     }
 }
 
-/// Memory of a node for its method, beside the memory of its links.
+/// A node's method-specific state, excluding per-link state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum Memory<T> {
     Nothing,
     Momentum {
         m: Vector<T>,
-        /// The model when the round began.
+        /// The model at the start of the round.
         before: Vector<T>,
-        /// The learning rate of the round, once it was trained.
+        /// The round's learning rate, once training has finished.
         step: Option<f64>,
     },
-    /// The node's last mean gradient: what it has added to Σ y since the epoch began.
+    /// The node's last mean gradient, which equals its total contribution to Σ y in this epoch.
     Gradient(Vector<T>),
-    /// The public copy, counted from the model that all nodes start from.
+    /// The public copy, as an offset from the initial model that all nodes share.
     Copy(Vector<T>),
-    /// Memory of an algorithm whose driver computes.
+    /// The state of a custom algorithm, whose formulas the driver evaluates.
     Own(OwnMemory<T>),
 }
 
-/// Training that is to be done, see [`super::Machine::train_request`].
+/// A request for the driver to run local training. See [`super::Machine::train_request`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TrainRequest<T> {
-    /// Start of the local steps: d parameters.
+    /// The d weights at which the local steps start.
     pub model: Arc<Vec<T>>,
-    /// Vector that is added to each gradient; d parameters.
+    /// A correction of length d to add to each gradient.
     pub shift: Option<Arc<Vec<T>>>,
     copy: Option<Vector<T>>,
     tracks: bool,
@@ -101,7 +102,7 @@ pub struct TrainRequest<T> {
 }
 
 impl<T: Scalar> TrainRequest<T> {
-    /// The training that is to be done; `None` without mass.
+    /// Builds the request for the current round. Returns `None` if the node has no mass.
     pub(super) fn of(state: &State<T>, config: &Config) -> Option<Self> {
         let model = state.model(config.method)?;
         let mut shift = None;
@@ -122,8 +123,8 @@ impl<T: Scalar> TrainRequest<T> {
         Some(Self { model, shift, copy, tracks, weight })
     }
 
-    /// Gives a change of the model the weight of the node's examples. To be done first, where it is wanted; with
-    /// equal numbers of examples it does nothing.
+    /// Scales a model change by the node's example weight. Call it before any other use of the change. It has
+    /// no effect in unweighted runs or with equal example counts.
     pub fn weigh(&self, change: &mut [T]) {
         if self.weight != 1.0 {
             let weight = T::of(self.weight);
@@ -133,21 +134,22 @@ impl<T: Scalar> TrainRequest<T> {
         }
     }
 
-    /// Correction of the steps, `y − g`, where gradients are tracked: over all nodes it sums up to nothing.
+    /// Returns the gradient correction `y − g` if gradients are tracked. The corrections of all nodes sum to
+    /// zero.
     pub fn correction(&self) -> Option<&[T]> {
         self.shift.as_ref().filter(|_| self.tracks).map(|shift| shift.as_slice())
     }
 
-    /// Difference to compress after that change of `model`: how far it is from the public copy. `origin` is
-    /// the model that all nodes start from. `None` where nothing is compressed.
+    /// Returns the vector to compress: `model + change` minus the public copy. `origin` is the initial model
+    /// that all nodes share. Returns `None` if the method does not compress.
     pub fn difference(&self, model: &[T], change: &[T], origin: &[T]) -> Option<Vec<T>> {
         let copy = self.copy.as_ref()?;
         let moved = model.iter().zip(change).zip(origin).zip(&**copy);
         Some(moved.map(|(((model, change), origin), copy)| *model + *change - *origin - *copy).collect())
     }
 
-    /// The result of the training: `change` is the model's, over `steps` steps of size `step` in all.
-    /// `difference` is what neighbours decode of [`Self::difference`].
+    /// Builds the training result. `change` is the model's total change over `steps` steps at learning rate
+    /// `step`. `difference` is [`Self::difference`] as the neighbours will decode it.
     pub fn answer(self, change: Vec<T>, step: f64, steps: u64, difference: Option<Payload<T>>) -> Done<T> {
         let far = step * steps as f64;
         let gradient = self.shift.filter(|_| self.tracks && far > 0.0).map(|mut shift| {
@@ -159,17 +161,17 @@ impl<T: Scalar> TrainRequest<T> {
     }
 }
 
-/// Result of a training.
+/// The result of local training.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(bound(deserialize = "T: Deserialize<'de>"))]
 pub struct Done<T> {
-    /// New model minus [`TrainRequest::model`]; d parameters.
+    /// The trained model minus [`TrainRequest::model`], of length d.
     pub change: Vec<T>,
     /// The learning rate of the round.
     pub step: f64,
-    /// The mean gradient of the local steps, where it is tracked.
+    /// The mean gradient of the local steps, if gradients are tracked.
     pub gradient: Option<Vector<T>>,
-    /// The compressed difference, where differences travel.
+    /// The compressed difference from the public copy, if the method compresses.
     pub difference: Option<Payload<T>>,
 }
 
@@ -180,7 +182,7 @@ impl<T> From<Vec<T>> for Done<T> {
 }
 
 impl<T: Scalar> Memory<T> {
-    /// The memory of a node that begins with `model`.
+    /// Creates the initial state for a node that starts with `model`.
     pub(super) fn new(method: Method, model: &[T]) -> Self {
         let zeros = || vec![T::default(); model.len()].into();
         match method {
@@ -194,13 +196,13 @@ impl<T: Scalar> Memory<T> {
     }
 }
 
-/// Division of a node's numerator into the model and what is mixed beside it.
+/// How a node's numerator is divided into the model and the auxiliary vectors that are mixed with it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
     method: Method,
-    /// Scalars of the numerator.
+    /// Length of the numerator.
     length: usize,
-    /// Parameters of the model, where the driver computes.
+    /// Number of model parameters, if a custom algorithm is running.
     own_parameters: Option<usize>,
 }
 
@@ -213,14 +215,14 @@ impl Layout {
         Self { method, length, own_parameters }
     }
 
-    /// Parameters of the model, d.
+    /// Returns the number of model parameters, d.
     pub(super) fn parameters(&self) -> usize {
         let all = self.length;
         let tracks = self.method == Method::Tracking;
         self.own_parameters.unwrap_or(if tracks { all / 2 } else { all })
     }
 
-    /// Scalars to each neighbour, before they are compressed.
+    /// Returns the number of values sent to each neighbour, before compression.
     pub(super) fn scalars(&self) -> usize {
         match self.own_parameters {
             Some(_) => self.length,
@@ -228,13 +230,13 @@ impl Layout {
         }
     }
 
-    /// Whether what travels beside the model begins anew with each epoch.
+    /// Returns whether there are auxiliary vectors, which are reset in each epoch.
     pub(super) fn begins_anew(&self) -> bool {
         let beside = |parameters| self.length > parameters;
         self.method == Method::Tracking || self.own_parameters.is_some_and(beside)
     }
 
-    /// Whether training gave what the method needs, and only that.
+    /// Validates that a training result is finite and has exactly the parts that the method needs.
     pub(super) fn sound<T: Scalar>(&self, done: &Done<T>) -> Result<(), String> {
         let is_own = self.own_parameters.is_some();
         let length = if is_own { self.length } else { self.parameters() };
@@ -246,7 +248,7 @@ impl Layout {
         let all = [Some(&done.change[..]), kept.filter(|_| !is_own), done.difference.as_deref()];
         if !all.into_iter().flatten().all(right) || !done.step.is_finite() {
             return Err(format!(
-                "a change of {} parameters, expected {length} finite ones",
+                "the model change has {} values, expected {length} finite values",
                 done.change.len()
             ));
         }
@@ -258,7 +260,7 @@ impl Layout {
     }
 }
 
-/// Adds what training gave to the model and to what is kept.
+/// Applies a training result to the model and to the method's state.
 pub(super) fn absorb<T: Scalar>(
     state: &mut State<T>,
     method: Method,
@@ -296,7 +298,7 @@ pub(super) fn absorb<T: Scalar>(
     }
 }
 
-/// The round is over, and the model is what the next one begins with.
+/// Updates the quasi-global momentum at the end of a round, from the model that starts the next round.
 pub(super) fn remember<T: Scalar>(state: &mut State<T>, method: Method) {
     let Method::Momentum { theta } = method else { return };
     let Some(model) = state.model(method) else { return };
@@ -310,9 +312,11 @@ pub(super) fn remember<T: Scalar>(state: &mut State<T>, method: Method) {
     }
 }
 
-/// The membership changed. What the gone had of `y` cannot be had back, so everybody drops `y` and the
-/// gradient that was added to it; what is under way is void by its epoch. Relayed sums are of models
-/// that may be gone, along a tree that is another one.
+/// Resets method state after a membership change.
+///
+/// An evicted peer's part of `y` cannot be recovered, so every node resets `y` and its last gradient.
+/// In-flight values of `y` are void because of their epoch. Relayed sums are dropped because they may include
+/// evicted models and belong to a different tree.
 pub(super) fn begin_epoch<T: Scalar>(state: &mut State<T>, method: Method) {
     let layout = state.layout(method);
     let d = layout.parameters();

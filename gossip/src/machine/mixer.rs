@@ -1,7 +1,7 @@
-//! Additions to a node's numerator and mass: what arrives, and what comes back.
+//! Adds received and refunded transfers to a node's numerator and mass.
 //!
-//! Where rounds are closed in step, what arrives is held until the end of its round and added in the order of its
-//! senders, so that the sum has the same bits whatever the network does.
+//! In synchronous mode, received transfers are held until their round ends and then added in sender order.
+//! The sum is therefore bit-identical however the network behaves.
 
 use super::exchange::Ends;
 use super::link::Link;
@@ -25,7 +25,7 @@ pub(super) struct Held<T> {
 /// Payloads that wait to be mixed: by round, then by peer.
 pub(super) type HeldByRound<T> = BTreeMap<u64, BTreeMap<u64, Held<T>>>;
 
-/// Handler of the numerator, the mass and what waits to be added to them.
+/// Mutable access to a node's numerator, its mass and the transfers held for them.
 pub(super) struct Mixer<'a, T> {
     pub(super) config: &'a Config,
     pub(super) layout: Layout,
@@ -37,13 +37,13 @@ pub(super) struct Mixer<'a, T> {
 }
 
 impl<T: Scalar> Mixer<'_, T> {
-    /// Adds what has arrived: now, or at the end of its round where rounds are closed in order.
+    /// Adds a received transfer immediately, or holds it until its round ends in synchronous mode.
     pub(super) fn take(&mut self, round: u64, peer: u64, held: Held<T>) {
         if !self.config.in_step() {
             self.apply(held);
             return;
         }
-        // Two lives of a peer may both have been in that round.
+        // Two incarnations of one peer may both have sent in this round.
         match self.held.entry(round).or_default().entry(peer) {
             Entry::Occupied(mut before) => {
                 before.get_mut().mass += held.mass;
@@ -61,7 +61,7 @@ impl<T: Scalar> Mixer<'_, T> {
         self.pool.recycle(held.payload);
     }
 
-    /// Mixes what has arrived for rounds up to this one, in order.
+    /// Adds the held transfers of all rounds up to and including `round`, in order.
     pub(super) fn mix_held(&mut self, round: u64) {
         let later = self.held.split_off(&round.saturating_add(1));
         let due = std::mem::replace(self.held, later);
@@ -77,7 +77,7 @@ impl<T: Scalar> Mixer<'_, T> {
         }
     }
 
-    /// `x += weight · (theirs − mine)`: the exact opposite of what happens at the other end.
+    /// Applies `x += weight · (theirs − mine)`, the exact negative of the peer's change.
     pub(super) fn move_towards(&mut self, peer: u64, offer: &Transfer<T>, weight: f64, ends: Ends<'_, T>) {
         let mut payload = self.pool.fresh();
         T::towards(T::of(weight), (ends.mine, ends.theirs), &mut payload);
@@ -85,7 +85,7 @@ impl<T: Scalar> Mixer<'_, T> {
         self.take(offer.round, peer, Held { mass: Mass::ZERO, payload });
     }
 
-    /// Takes back a transfer that the other end will never take.
+    /// Refunds a transfer that the peer will never accept.
     pub(super) fn take_back(&mut self, link: &mut Link<T>, transfer: &Transfer<T>) {
         if let Content::Share { .. } = transfer.content {
             *self.w += link.refund(transfer);
@@ -95,12 +95,13 @@ impl<T: Scalar> Mixer<'_, T> {
         link.owe_again(self.config.method, transfer);
     }
 
-    /// Whether `y` of that epoch still counts: with every change of the membership tracking begins anew.
+    /// Returns whether auxiliary vectors from `epoch` are still valid. They are reset at every membership
+    /// change.
     fn current(&self, epoch: u64) -> bool {
         !self.layout.begins_anew() || epoch == self.membership.epoch()
     }
 
-    /// Empties the second half of what travelled in an earlier epoch.
+    /// Zeroes the auxiliary part of a payload from an earlier epoch.
     fn without_tracked(&self, epoch: u64, mut payload: Vector<T>) -> Vector<T> {
         if !self.current(epoch) {
             let d = self.layout.parameters();

@@ -1,25 +1,26 @@
-//! A peer of a decentralised run as a value: events and the time in, actions out.
+//! The state machine of one peer in a decentralised run. It takes events and the current time, and returns
+//! actions.
 //!
-//! Two modes. **Push**: a node splits its numerator `x` and its mass `w` by a column-stochastic matrix;
-//! the model is `z = x/w` (stochastic gradient push, Assran et al. 2019). **Symmetric**: two nodes
-//! exchange models and both move towards the other by the edge's weight (D-PSGD in its
-//! adapt-then-combine form, pairwise as in AD-PSGD); the answerer decides for both, so an exchange
-//! happens at both ends or at neither.
+//! There are two modes. In **push** mode, a node splits its numerator `x` and its mass `w` according to a
+//! column-stochastic matrix, and its model is `z = x/w` (stochastic gradient push, Assran et al. 2019). In
+//! **symmetric** mode, two nodes exchange models and each moves towards the other by the edge's weight
+//! (adapt-then-combine D-PSGD, pairwise as in AD-PSGD). The answering node decides for both, so an exchange
+//! takes effect at both ends or at neither.
 //!
-//! Everything that must happen once runs over the ledger of a link. A node's *account* is the mass that it
-//! answers for: what it started with, corrected at each eviction by what it exchanged with the evicted.
-//! At any time, without asking anybody,
+//! Every transfer goes through a per-link ledger that makes it take effect exactly once. A node's *account*
+//! is the mass that it is responsible for: its initial mass, adjusted at each eviction by its net exchange
+//! with the evicted peer. A node can check this invariant locally at any time ([`Machine::balanced`]):
 //!
-//! `account = w + held + Σ over links (sent − received)`   ([`Machine::balanced`]),
+//! `account = w + held + Σ over links (sent − received)`
 //!
-//! and the sum of the accounts of the live nodes is the epoch's total, the sum of what they hold and what
-//! is under way between them.
+//! The accounts of the live nodes sum to the epoch's total, which is the mass that they hold plus the mass in
+//! flight between them.
 //!
-//! This file dispatches events and `round` leads through a round. The other modules are the machine's data (the stored
-//! `state`, the `graph` of the epoch, a pool of vectors), or functions and handlers that borrow what they need of it.
+//! This file dispatches events, and `round` drives a round. The other modules define the machine's data (the
+//! stored `state`, the epoch's `graph`, a pool of vectors) or handlers that borrow parts of it.
 //!
-//! **Durability**: a driver that stores [`Machine::state`] before it carries out the actions of the same
-//! event may resume with it after a crash. One that does not must come back as a new incarnation.
+//! **Durability**: a driver can resume after a crash if it stores [`Machine::state`] before performing the
+//! actions of each event. Otherwise it must rejoin as a new incarnation.
 
 mod behind;
 mod events;
@@ -63,7 +64,7 @@ use transfer::Transfers;
 use vector::Pool;
 pub use vector::Vector;
 
-/// A peer.
+/// The state machine of one peer.
 #[derive(Debug, Clone)]
 pub struct Machine<T> {
     config: Config,
@@ -75,8 +76,8 @@ pub struct Machine<T> {
 }
 
 impl<T: Scalar> Machine<T> {
-    /// A node that starts in `round` with `model` and mass 1: at the beginning of a run, or as one that
-    /// joins or comes back.
+    /// Creates a node that starts in `round` with `model` and mass 1. Use it at the start of a run and when a
+    /// node joins or rejoins.
     pub fn begin(
         config: Config,
         me: Member,
@@ -108,7 +109,7 @@ impl<T: Scalar> Machine<T> {
         Self::resume(config, state)
     }
 
-    /// A node with the state that it stored.
+    /// Restores a node from its stored state.
     pub fn resume(config: Config, mut state: State<T>) -> Result<Self, MachineError> {
         if !state.membership.is_live(state.me) {
             let Member { id, incarnation } = state.me;
@@ -125,8 +126,8 @@ impl<T: Scalar> Machine<T> {
         Ok(Self { config, state, graph, pool: Pool::default(), outbox, now: 0 })
     }
 
-    /// Mixes so many vectors beside the model for a driver that computes them; `None`: the machine's method does all. To
-    /// be called before the first event, with [`Method::Average`].
+    /// Configures a custom algorithm that mixes `beside` auxiliary vectors with the model. `None` keeps the
+    /// built-in method. Call it before the first event. It requires [`Method::Average`].
     #[must_use]
     pub fn with_own(mut self, beside: Option<usize>) -> Self {
         if let Some(beside) = beside.filter(|_| self.config.method == Method::Average) {
@@ -137,8 +138,8 @@ impl<T: Scalar> Machine<T> {
         self
     }
 
-    /// A node that did not begin with the model that all start from: others do not know its public copy, and
-    /// get it whole. To be called before the first event.
+    /// Sets the run's initial model `origin` for a node that starts from a different model. Its neighbours
+    /// will then receive its whole public copy. Call it before the first event.
     #[must_use]
     pub fn from_origin(mut self, origin: &[T]) -> Self {
         if let Memory::Copy(copy) = &mut self.state.memory {
@@ -148,7 +149,8 @@ impl<T: Scalar> Machine<T> {
         self
     }
 
-    /// Takes an event at time `now` (milliseconds, any origin, never going back).
+    /// Handles an event and returns the resulting actions. `now` is a monotonic time in milliseconds, with
+    /// any origin.
     pub fn handle(&mut self, event: Event<T>, now: u64) -> Vec<Action<T>> {
         self.now = self.now.max(now);
         if self.state.phase == Phase::Over {
@@ -178,7 +180,7 @@ impl<T: Scalar> Machine<T> {
 
     fn start(&mut self) {
         self.state.set_clock(self.now);
-        // Whom a former process could not reach, this one may.
+        // Peers that were unreachable before a restart may be reachable now.
         self.state.links.values_mut().for_each(|link| link.suspected = false);
         self.outbox.push(members::announcement(&self.state, None));
         if self.state.phase == Phase::Training {
@@ -190,12 +192,13 @@ impl<T: Scalar> Machine<T> {
         let known = self.state.link(from).is_some();
         match body {
             Body::Membership(membership) => self.merge(&membership),
-            // From or to a life that is over: its mass is the business of those who fence it.
+            // The sender or receiver was evicted, so fencing accounts for this mass. Reply with the current
+            // membership.
             _ if self.state.membership.is_gone(from) || self.state.membership.is_gone(to) => {
                 self.outbox.send(from, Body::Membership(self.state.membership.clone()));
             }
             _ if to != self.state.me => {}
-            // A newcomer of whom this node has not heard yet: it will repeat.
+            // The sender is a new member that this node does not know yet. It will resend.
             _ if !known => {}
             Body::Transfer(transfer) => self.transfers().receive(from, transfer),
             Body::Verdict { seq, verdict } => self.transfers().conclude(from, seq, verdict),
@@ -212,7 +215,7 @@ impl<T: Scalar> Machine<T> {
 
     fn merge(&mut self, membership: &Membership) {
         let before = self.state.membership.epoch();
-        // That somebody has other examples is no change of who takes part.
+        // A change in example counts alone does not start a new epoch.
         if !self.state.membership.merge(membership) || self.state.membership.epoch() == before {
             return;
         }
@@ -231,7 +234,7 @@ impl<T: Scalar> Machine<T> {
         self.graph = Graph { me: self.state.me, live, schedule };
         self.outbox.push(members::announcement(&self.state, fallback));
         if self.state.layout(self.config.method).begins_anew() {
-            // Takes transfers from peers that knew of this epoch earlier.
+            // Process transfers from peers that reached this epoch first.
             self.transfers().hear_waiting();
         }
     }
@@ -244,67 +247,69 @@ impl<T: Scalar> Machine<T> {
         Transfers { links, expected, mixer, exchange, outbox: &mut self.outbox }
     }
 
-    /// The training that is to be done; `None` without mass.
+    /// Returns the training request for the current round, or `None` if the node has no mass.
     pub fn train_request(&self) -> Option<TrainRequest<T>> {
         TrainRequest::of(&self.state, &self.config)
     }
 
-    /// Vectors from which the driver computes the round, where it does.
+    /// Returns the inputs of a custom algorithm's round, or `None` for a built-in method.
     pub fn own_request(&self) -> Option<OwnRequest<T>> {
         let Memory::Own(OwnMemory { parameters, kept, .. }) = &self.state.memory else { return None };
         Some(OwnRequest { mixed: self.state.x.clone(), kept: kept.clone(), parameters: *parameters })
     }
 
-    /// Number of rounds that the sender of a message turns out to have done without this node. To be asked before the
-    /// message is handled. Always 0 where nobody waits, and for a sender of whom this node has heard nothing yet, as one
-    /// that has just joined.
+    /// Returns the number of rounds that a message's sender has completed without this node. Call it before
+    /// handling the message.
+    ///
+    /// It is always 0 in asynchronous mode, and for a sender that this node has not heard from yet, such as a
+    /// new member.
     pub fn missed(&self, message: &Envelope<T>) -> u64 {
         behind::missed(&self.state, &self.graph, self.config.barrier, message)
     }
 
-    /// The model `z = x/w`: d parameters. What has arrived for a later mix is not in it. `None` without
-    /// mass, that is, when a node that leaves has handed over everything.
+    /// Returns the model `z = x/w`, excluding transfers held for later mixing. Returns `None` if the node has
+    /// no mass, which happens after a leaving node hands it over.
     pub fn model(&self) -> Option<Arc<Vec<T>>> {
         self.state.model(self.config.method)
     }
 
-    /// All that must survive a crash.
+    /// Returns the state that must survive a crash.
     pub fn state(&self) -> &State<T> {
         &self.state
     }
 
-    /// This node's member.
+    /// Returns this node's id and incarnation.
     pub fn me(&self) -> Member {
         self.state.me
     }
 
-    /// The round of this node.
+    /// Returns this node's current round.
     pub fn round(&self) -> u64 {
         self.state.round
     }
 
-    /// The phase of this node in its round.
+    /// Returns this node's phase within its round.
     pub fn phase(&self) -> Phase {
         self.state.phase
     }
 
-    /// The membership as this node knows it.
+    /// Returns this node's view of the membership.
     pub fn membership(&self) -> &Membership {
         &self.state.membership
     }
 
-    /// The mass that this node mixes and divides by.
+    /// Returns the mass `w`, excluding held transfers.
     pub fn mass(&self) -> Mass {
         self.state.w
     }
 
-    /// The mass that this node has: also what has arrived for a later mix.
+    /// Returns the mass including transfers held for later mixing.
     pub fn holding(&self) -> Mass {
         self.state.w + self.state.held().map(|held| held.mass).sum()
     }
 
-    /// The numerator that this node has: `x` and what has arrived for a later mix; with [`Method::Tracking`]
-    /// `y` follows.
+    /// Returns the numerator `x` including transfers held for later mixing. With [`Method::Tracking`], `y` is
+    /// appended.
     pub fn numerator(&self) -> Vec<T> {
         let mut sum = self.state.x.to_vec();
         for held in self.state.held() {
@@ -313,8 +318,8 @@ impl<T: Scalar> Machine<T> {
         sum
     }
 
-    /// The last gradient, with [`Method::Tracking`]: all that this node has added to Σ y since the epoch
-    /// began.
+    /// With [`Method::Tracking`], returns the last gradient, which equals this node's total contribution to Σ
+    /// y in this epoch.
     pub fn tracked(&self) -> Option<&[T]> {
         match &self.state.memory {
             Memory::Gradient(gradient) => Some(gradient),
@@ -322,35 +327,35 @@ impl<T: Scalar> Machine<T> {
         }
     }
 
-    /// This node's part of the epoch's total.
+    /// Returns this node's part of the epoch's total mass.
     pub fn account(&self) -> Mass {
         self.state.account
     }
 
-    /// Whether this node's account balances, see the module.
+    /// Returns whether the account invariant in the module documentation holds.
     pub fn balanced(&self) -> bool {
         let links: Mass = self.state.links.values().map(|link| link.sent - link.received).sum();
         self.holding() + links == self.state.account
     }
 
-    /// The transfer under way to `peer`, as this node knows it.
+    /// Returns the transfer to `peer` that is awaiting its verdict, if any.
     pub fn under_way(&self, peer: Member) -> Option<&Transfer<T>> {
         self.state.link(peer)?.under_way.as_ref().map(|under_way| &under_way.transfer)
     }
 
-    /// Number of the last transfer that was settled here on each link, with its sender.
+    /// Returns each peer with the sequence number of the last transfer settled from it.
     pub fn settled(&self) -> impl Iterator<Item = (Member, u64)> {
         self.state.links.values().map(|link| (link.peer, link.last()))
     }
 
-    /// Whether the transfer of that number from `peer` was settled here and not refused.
+    /// Returns whether the transfer `seq` from `peer` was settled and not rejected.
     pub fn has_taken(&self, peer: Member, seq: u64) -> bool {
         self.state.link(peer).is_some_and(|link| link.has_taken(seq))
     }
 }
 
 impl<T> Machine<T> {
-    /// Memory that was used before and that this machine does not need itself: for what arrives.
+    /// Returns a surplus buffer that the driver can reuse for an incoming message.
     pub fn spare(&mut self) -> Option<Vec<T>> {
         self.pool.surplus()
     }

@@ -1,23 +1,25 @@
-//! Methods whose payload belongs to a link: compressed differences of public copies, and sums along a tree.
+//! Methods with a separate payload for each link: compressed gossip (CHOCO-SGD) and RelaySum.
 //!
-//! **Compressed**: an exchange adds `q_j − q_i` to what this end knows of `x̂_j − x̂_i`, and the opposite at the
-//! other end, exactly once. A difference that was not exchanged is not lost: the next payload of that link is
-//! the sum of all since its last exchange. The weights come in when the round is closed, so that
-//! `Σ_i Σ_j W_ij (x̂_j − x̂_i) = 0` whatever has arrived, and a change of the membership spoils nothing.
+//! **Compressed**: each exchange adds `q_j − q_i` to this end's value of `x̂_j − x̂_i`, and the negative at
+//! the other end, exactly once. A difference that was not exchanged is not lost, because a link's next
+//! payload is the sum of all differences since its last exchange. Weights are applied only when the round
+//! closes. `Σ_i Σ_j W_ij (x̂_j − x̂_i) = 0` therefore holds whichever messages arrive, and across membership
+//! changes.
 //!
-//! **Relay**: the message to a neighbour is the own model and what the others sent last, with their number;
-//! a message that does not arrive is replaced by the next.
+//! This stores d values per neighbour. A single sum over all neighbours would use less memory, but could not
+//! be corrected when weights change. Public copies are offsets from the shared initial model, so a node that
+//! starts from another model must send its whole offset.
 //!
-//! That takes d for each neighbour. The form with one sum over all neighbours needs less memory and cannot be
-//! mended when weights change. Public copies are counted from the model that all start from; a node that
-//! begins with another one owes the whole difference. An exchange that is used in rounds which the offerer
-//! closed without it would move the sum of the models, so the offerer makes up for the rounds that it missed.
+//! If the offering node closes rounds without an exchange that the other end has applied, the sum of the
+//! models would shift. The offering node therefore compensates for the rounds that it missed. While peers
+//! disagree on the membership, the two ends of an edge can use different weights for a round, which can shift
+//! the sum by `γ (W − W') (x̂_j − x̂_i)`.
 //!
-//! Sums of another tree leave with as many rounds as it has hops, since messages replace each other; they are
-//! dropped with each epoch all the same, and counts that exceed the nodes are scaled.
+//! **Relay**: the message to a neighbour is the sum of this node's model and the other neighbours' last
+//! messages, with a count. A lost message is superseded by the next one.
 //!
-//! While peers disagree on who takes part, the two ends of an edge may use other weights for a round, which
-//! may move the sum of the models by `γ (W − W') (x̂_j − x̂_i)`.
+//! Sums from a previous tree disappear after as many rounds as that tree has hops. They are still dropped at
+//! each epoch, and sums whose count exceeds the number of nodes are rescaled.
 
 use super::exchange::Ends;
 use super::graph::Graph;
@@ -27,11 +29,12 @@ use super::{Config, Member, Method, State, Vector};
 use crate::kernel::{Scalar, add, axpy};
 use std::collections::BTreeSet;
 
-/// A relayed sum of more models than this is none.
+/// Maximum valid model count in a relayed sum.
 const MOST: f64 = 65_536.0;
 
 impl<T: Scalar> Link<T> {
-    /// One more difference for the peer, which has (or is owed) the whole copy: `all` where it is not zero.
+    /// Adds `difference` to the payload pending for the peer. A peer that has received nothing yet gets the
+    /// whole public copy `all` instead, if it is set.
     fn owe(&mut self, difference: &Payload<T>, all: Option<&Vector<T>>) {
         self.owed = Owed::This(match &self.owed {
             Owed::This(before) => sum(before, difference),
@@ -40,7 +43,7 @@ impl<T: Scalar> Link<T> {
         });
     }
 
-    /// Notes the payloads that both ends gave each other in an exchange.
+    /// Updates the link's state with the two payloads of a completed exchange.
     pub(super) fn exchanged(&mut self, method: Method, mine: &Payload<T>, theirs: &Payload<T>) {
         if method == Method::Relay {
             self.got = theirs.values.clone();
@@ -54,7 +57,7 @@ impl<T: Scalar> Link<T> {
         axpy(got, T::of(-1.0), mine);
     }
 
-    /// An offer that the other end will never take: a difference is owed still.
+    /// Puts the difference from an offer that will never be accepted back into the pending payload.
     pub(super) fn owe_again(&mut self, method: Method, transfer: &Transfer<T>) {
         if let (Method::Compressed { .. }, Content::Offer { .. }) = (method, transfer.content) {
             let later = self.owed.take();
@@ -68,7 +71,8 @@ fn sum<T: Scalar>(a: &[T], b: &[T]) -> Payload<T> {
     a.iter().zip(b).map(|(a, b)| *a + *b).collect::<Vec<T>>().into()
 }
 
-/// Notes the difference for every neighbour, and for everybody who was told before. `all`: the whole copy.
+/// Queues `difference` for every current neighbour and every peer that has received an earlier one. `all` is
+/// the whole public copy.
 pub(super) fn owe<T: Scalar>(
     links: &mut Links<T>,
     column: &[(Member, f64)],
@@ -83,7 +87,7 @@ pub(super) fn owe<T: Scalar>(
     }
 }
 
-/// Notes the message of this round for every neighbour.
+/// Queues this round's RelaySum message for every neighbour.
 pub(super) fn relay<T: Scalar>(state: &mut State<T>, column: &[(Member, f64)]) {
     let neighbours: Vec<u64> = column.iter().map(|(peer, _)| peer.id).collect();
     let got = |id: &u64| state.links.get(id).map(|link| &link.got).filter(|got| !got.is_empty());
@@ -99,9 +103,9 @@ pub(super) fn relay<T: Scalar>(state: &mut State<T>, column: &[(Member, f64)]) {
     }
 }
 
-/// An exchange of a round that this node closed without knowing of it, by its deadline: the other end has
-/// stepped by it since, and the sum of the models is kept only if this end does as well.
-/// `missed` is the number of rounds closed since.
+/// Compensates for an answer that arrived after this node closed `missed` rounds by its deadline. The other
+/// end has applied the exchange in each of those rounds, so this end must catch up to conserve the sum of the
+/// models.
 pub(super) fn make_up<T: Scalar>(
     x: &mut Vector<T>,
     config: &Config,
@@ -117,13 +121,13 @@ pub(super) fn make_up<T: Scalar>(
     }
 }
 
-/// Whether a relayed sum says of how many models it is.
+/// Returns whether a RelaySum payload ends with a valid model count. Always true for other methods.
 pub(super) fn counted<T: Scalar>(method: Method, payload: &[T]) -> bool {
     let count = payload.last().map_or(0.0, |count| count.wide());
     method != Method::Relay || ((1.0..=MOST).contains(&count) && count.trunc() == count)
 }
 
-/// Closes a round: the step towards the neighbours' copies, or the average of what was relayed.
+/// Ends a round by stepping towards the neighbours' public copies, or by averaging the relayed sums.
 pub(super) fn gather<T: Scalar>(state: &mut State<T>, method: Method, graph: &Graph) {
     let column = graph.column(state.round);
     let near = column.iter().filter_map(|(peer, weight)| Some((state.links.get(&peer.id)?, *weight)));
@@ -142,7 +146,7 @@ pub(super) fn gather<T: Scalar>(state: &mut State<T>, method: Method, graph: &Gr
                 add(&mut sum, &link.got[..d]);
                 count += link.got[d].wide();
             }
-            // More than there are: a sum along another tree, for as many rounds as it has hops.
+            // The count can exceed the number of nodes while sums from a previous tree are still circulating.
             let own = (graph.live.len() as f64 - count).max(1.0);
             for (x, sum) in state.x.edit().iter_mut().zip(&sum) {
                 *x = T::of((own * x.wide() + sum.wide()) / (own + count));

@@ -1,19 +1,21 @@
-//! Push mode: shares of numerator and mass go out, the rest stays.
+//! Push mode: a node sends shares of its numerator and mass, and keeps the remainder.
 //!
-//! The starvation guard sends only what leaves the node `min(w_min, its own weight)`. To send nothing below
-//! `w_min` would let a node fall to `w_min / (degree + 1)`, where a local step on z is amplified by as much.
-//! On balanced graphs in step the guard never acts. It bounds the amplification and does not remove it: the
-//! step must still be at most `2 · floor / L`.
+//! The starvation guard limits the shares so that the node keeps a mass of at least `min(w_min, its
+//! self-weight)`. Merely not sending below `w_min` would let the mass fall to `w_min / (degree + 1)`, and a
+//! local step on z is amplified by the inverse of the mass.
+//!
+//! The guard never triggers on balanced graphs in synchronous mode. It bounds the amplification but does not
+//! remove it: the step size must still be at most `2 · floor / L`.
 
 use super::link::Link;
 use super::vector::Pool;
 use super::{Content, Member, State};
 use crate::{Mass, kernel::Scalar};
 
-/// Below this part of its shares a node that is low on mass does not send them at all.
+/// If the guard allows less than this fraction of the shares, the node sends none.
 const WORTH_SENDING: f64 = 0.125;
 
-/// Sends the shares of this round. Those of links that are busy, suspected or closed stay here.
+/// Sends this round's shares. The node keeps the shares for links that are busy, suspected or closed.
 pub(super) fn send_shares<T: Scalar>(
     state: &mut State<T>,
     column: Vec<(Member, f64)>,
@@ -44,8 +46,8 @@ pub(super) fn send_shares<T: Scalar>(
     }
 }
 
-/// The starvation guard: the part of the free shares that may go out so that the node keeps `w_min`,
-/// or, where the graph leaves it less than that of a mass of 1, as much as that.
+/// Returns the fraction of the shares that the starvation guard allows. The node must keep a mass of `w_min`,
+/// or of its self-weight `own` if that is smaller and positive.
 fn guarded(w: f64, w_min: f64, own: f64, sent: f64) -> f64 {
     let floor = if own > 0.0 { w_min.min(own) } else { w_min };
     match (w - floor) / (w * sent) {

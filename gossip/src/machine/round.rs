@@ -1,24 +1,26 @@
-//! Rounds: after training, shares go out; when the barrier opens, what has arrived is mixed in and the
-//! next training begins.
+//! The steps of a round. After training, a node sends its shares. When the barrier opens, it mixes in what it
+//! has received and starts the next training.
 //!
-//! With a busy link, or when the starvation guard acts, no share is sent, which the receiver cannot tell from
-//! a loss. So whoever waits asks (`Poll`), and whoever skipped answers (`Progress`); neither depends on both
-//! having the same membership.
+//! A node sends no share if the link is busy or the starvation guard triggers, and the receiver cannot
+//! distinguish that from a lost message. A waiting node therefore sends `Poll`, and the sender answers with
+//! `Progress`. Neither message requires the two to have the same membership.
 //!
-//! In step, without a deadline, transfers are applied in the order of their senders: models are equal to the
-//! bit whatever the network loses, repeats or reorders.
+//! In synchronous mode without a deadline, transfers are applied in sender order. Models are then
+//! bit-identical however the network loses, duplicates or reorders messages.
 
 use super::link::Link;
 use super::{Action, Barrier, Done, Machine, Method, Mode, Phase, exchange, method, public, push};
 use crate::kernel::Scalar;
 
 impl<T: Scalar> Machine<T> {
-    /// Takes the result of a training, and sends the shares or offers of its round.
+    /// Applies a training result and sends the round's shares or offers.
     pub(super) fn trained(&mut self, round: u64, done: Done<T>) {
         if self.state.phase != Phase::Training || round != self.state.round {
             let phase = self.state.phase;
             let now = self.state.round;
-            self.outbox.push(Action::Ignored(format!("trained round {round} in round {now}, {phase:?}")));
+            self.outbox.push(Action::Ignored(format!(
+                "unexpected training result for round {round} in round {now}, phase {phase:?}"
+            )));
             return;
         }
         if let Err(what) = self.state.layout(self.config.method).sound(&done) {
@@ -45,7 +47,7 @@ impl<T: Scalar> Machine<T> {
         }
     }
 
-    /// Notes from whom something of this round is to come, if the round waits for it.
+    /// Records which peers must still send in this round, unless the barrier is asynchronous.
     fn expect(&mut self) {
         if self.config.barrier == Barrier::Asynchronous {
             return;

@@ -1,7 +1,6 @@
-//! The record that a driver stores: model, mass, ledgers and the place in the round, with the questions that it
-//! answers by itself.
+//! The state that a driver stores (model, mass, ledgers and position in the round), and queries on it.
 //!
-//! Names and order of the fields are the stored format. Handlers borrow the fields that they need.
+//! The names and order of the fields are the storage format. Handlers borrow only the fields that they need.
 
 use super::link::{Link, Links};
 use super::method::{Layout, Memory};
@@ -18,20 +17,20 @@ use std::{
 /// Phase of a node's round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// The driver trains.
+    /// The driver is training.
     Training,
-    /// Own shares are out; waiting for those of others.
+    /// The node has sent its shares and is waiting for those of its peers.
     Waiting {
         /// Time at which the wait began.
         since: u64,
     },
-    /// Settling its links in order to leave.
+    /// The node is settling its links before it leaves.
     Leaving,
-    /// Left or evicted.
+    /// The node has left or was evicted.
     Over,
 }
 
-/// All that a node must not forget.
+/// The durable state of a peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(bound(deserialize = "T: Deserialize<'de>"))]
 pub struct State<T> {
@@ -43,9 +42,9 @@ pub struct State<T> {
     pub(super) w: Mass,
     pub(super) account: Mass,
     pub(super) links: Links<T>,
-    /// Taken from links, not yet mixed.
+    /// Transfers that were accepted but not yet mixed.
     pub(super) held: HeldByRound<T>,
-    /// Rounds and peers from whom something is to come.
+    /// The `(round, peer id)` pairs for which a transfer is still expected.
     pub(super) expected: BTreeSet<(u64, u64)>,
     /// The model after training, while a synchronous round of symmetric mode is open.
     pub(super) base: Option<Payload<T>>,
@@ -54,8 +53,8 @@ pub struct State<T> {
 }
 
 impl<T> State<T> {
-    /// Every vector of the state, in an order that follows from the rest of it: a driver may take them out of a
-    /// copy, store them apart, and put them back in the same order.
+    /// Returns every vector in the state, in an order determined by the other fields. A driver can remove
+    /// them from a copy, store them separately, and restore them in the same order.
     pub fn vectors(&mut self) -> Vec<&mut Vector<T>> {
         let mut all = vec![&mut self.x];
         all.extend(self.base.as_mut().map(|base| &mut base.values));
@@ -75,7 +74,7 @@ impl<T> State<T> {
         self.held.values().flat_map(BTreeMap::values)
     }
 
-    /// The link to that incarnation of a peer.
+    /// Returns the link to this incarnation of a peer.
     pub(super) fn link(&self, peer: Member) -> Option<&Link<T>> {
         self.links.get(&peer.id).filter(|link| link.peer == peer)
     }
@@ -86,12 +85,12 @@ impl<T> State<T> {
         }
     }
 
-    /// Round and epoch of what is begun now.
+    /// Returns the current round and epoch.
     pub(super) fn moment(&self) -> (u64, u64) {
         (self.round, self.membership.epoch())
     }
 
-    /// Limits stored times to the present: those of a former process may lie far ahead of this one's clock.
+    /// Caps stored times at `now`, because times from before a restart may be far ahead of the new clock.
     pub(super) fn set_clock(&mut self, now: u64) {
         for under_way in self.links.values_mut().filter_map(|link| link.under_way.as_mut()) {
             under_way.retry_at = under_way.retry_at.min(now);
@@ -111,18 +110,18 @@ impl<T> State<T> {
         });
     }
 
-    /// Whether a reachable peer still owes something that is at least `lag` rounds old.
+    /// Returns whether a transfer that is at least `lag` rounds old is still expected from a reachable peer.
     pub(super) fn missing(&self, lag: u64) -> bool {
         let reachable = |id: &u64| self.links.get(id).is_some_and(|link| !link.suspected);
         self.expected.iter().any(|(r, id)| r.saturating_add(lag) <= self.round && reachable(id))
     }
 
-    /// Whether a transfer to a reachable peer has no verdict yet.
+    /// Returns whether a transfer to a reachable peer is awaiting its verdict.
     pub(super) fn unsettled(&self) -> bool {
         self.links.values().any(|link| link.under_way.is_some() && !link.suspected)
     }
 
-    /// The answer to a poll: the last round of which nothing is to come from this node on that link.
+    /// Returns the answer to a poll: the latest round for which this node will send nothing more to `peer`.
     pub(super) fn progress(&self, peer: u64) -> Option<u64> {
         let link = self.links.get(&peer)?;
         let begun = match self.phase {
@@ -136,7 +135,7 @@ impl<T> State<T> {
         }
     }
 
-    /// Members whose answer is needed.
+    /// Returns the members whose reply this node is waiting for.
     pub(super) fn asked(&self) -> impl Iterator<Item = Member> {
         let needed = |link: &&Link<T>| match self.phase {
             Phase::Waiting { .. } => self.expected.iter().any(|(_, id)| *id == link.peer.id),
@@ -169,13 +168,13 @@ impl<T: Scalar> State<T> {
         Mixer { config, layout, membership, x, w, held, pool }
     }
 
-    /// Notes that nothing of this round or an earlier one is to come from a peer.
+    /// Records that a peer will send no more transfers for `round` or earlier.
     pub(super) fn heard(&mut self, from: Member, round: u64) {
         self.link_mut(from.id, |link| link.note(round));
         self.expected.retain(|(r, id)| *id != from.id || *r > round);
     }
 
-    /// The model `z = x/w`; `None` without mass.
+    /// Returns the model `z = x/w`, or `None` if the node has no mass.
     pub(super) fn model(&self, method: Method) -> Option<Arc<Vec<T>>> {
         let w = self.w.value();
         let x = &self.x;

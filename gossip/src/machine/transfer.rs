@@ -1,4 +1,4 @@
-//! The receiving and the concluding end of a transfer, for both modes, and its repetition.
+//! Receives, completes and retransmits transfers, in both modes.
 
 use super::events::Outbox;
 use super::exchange::Exchange;
@@ -9,10 +9,10 @@ use super::{Action, Member, Mode, Phase, State, public::counted};
 use crate::{Mass, kernel::Scalar};
 use std::{cmp::Ordering, collections::BTreeSet};
 
-/// Handler of the ledgers: it settles each transfer once, and leaves its content to `mixer` and `exchange`.
+/// Settles each transfer exactly once in the link ledgers, and passes its content to `mixer` or `exchange`.
 pub(super) struct Transfers<'a, T> {
     pub(super) links: &'a mut Links<T>,
-    /// Rounds and peers from whom something is to come.
+    /// The `(round, peer id)` pairs for which a transfer is still expected.
     pub(super) expected: &'a mut BTreeSet<(u64, u64)>,
     pub(super) mixer: Mixer<'a, T>,
     pub(super) exchange: Exchange<'a, T>,
@@ -20,7 +20,7 @@ pub(super) struct Transfers<'a, T> {
 }
 
 impl<T: Scalar> Transfers<'_, T> {
-    /// Answers a transfer with its verdict, unless it is void or has to wait.
+    /// Settles an incoming transfer and sends its verdict, unless the transfer is void or must wait.
     pub(super) fn receive(&mut self, from: Member, transfer: Transfer<T>) {
         let Some(link) = self.links.get_mut(&from.id) else { return };
         let seq = transfer.seq;
@@ -41,7 +41,7 @@ impl<T: Scalar> Transfers<'_, T> {
         self.outbox.send(from, Body::Verdict { seq, verdict });
     }
 
-    /// Looks again at what had to wait.
+    /// Retries the incoming transfers that had to wait.
     pub(super) fn hear_waiting(&mut self) {
         let links = self.links.values_mut();
         let waiting: Vec<_> = links.filter_map(|link| Some((link.peer, link.waiting.take()?))).collect();
@@ -50,7 +50,7 @@ impl<T: Scalar> Transfers<'_, T> {
         }
     }
 
-    /// Ends the transfer under way by its verdict, unless that was known.
+    /// Completes the in-flight transfer according to its verdict. Duplicate verdicts are ignored.
     pub(super) fn conclude(&mut self, from: Member, seq: u64, verdict: Verdict<T>) {
         let Some(link) = self.links.get_mut(&from.id) else { return };
         if let Some(transfer) = link.conclude(seq) {
@@ -73,7 +73,7 @@ impl<T: Scalar> Transfers<'_, T> {
     }
 }
 
-/// Takes or refuses the next transfer of a link; `None` when it has to wait.
+/// Accepts or rejects the next transfer on a link. Returns `None` if it must wait.
 fn judge<T: Scalar>(
     mixer: &mut Mixer<'_, T>,
     exchange: &Exchange<'_, T>,
@@ -90,7 +90,7 @@ fn judge<T: Scalar>(
     if mixer.layout.begins_anew() {
         match transfer.epoch.cmp(&mixer.membership.epoch()) {
             Ordering::Less => return refused(Refusal::Disagreement),
-            // The newer membership will soon be known here, too.
+            // Wait until this node learns of the newer membership.
             Ordering::Greater => return None,
             Ordering::Equal => {}
         }
@@ -106,7 +106,7 @@ fn judge<T: Scalar>(
     }
 }
 
-/// Repeats what has had no verdict for too long, and asks those whose part of the round is missing.
+/// Resends transfers whose verdict is overdue, and polls the peers that this node is waiting for.
 pub(super) fn repeat<T: Scalar>(state: &mut State<T>, retry_ms: u64, now: u64, outbox: &mut Outbox<T>) {
     let retry = retry_ms.max(1);
     let mut due = Vec::new();

@@ -1,20 +1,20 @@
-//! The long vectors of a state. They are shared, so that a copy of a state, a message or the model to train from
-//! costs nothing, and they are changed in place where nobody else holds them.
+//! Copy-on-write vectors for a peer's state. Cloning a state, a message or the model shares the vectors, and
+//! unshared vectors are modified in place.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{ops::Deref, sync::Arc};
 
-/// A vector that is copied when it is changed while somebody else holds it.
+/// A reference-counted, copy-on-write vector.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Vector<T>(Arc<Vec<T>>);
 
 impl<T> Vector<T> {
-    /// The vector, for whoever wants to hold it, too.
+    /// Returns a shared handle to the vector.
     pub fn shared(&self) -> Arc<Vec<T>> {
         Arc::clone(&self.0)
     }
 
-    /// The vector's memory, unless somebody else holds it.
+    /// Returns the underlying `Vec`, or `None` if it is shared.
     pub fn into_vec(self) -> Option<Vec<T>> {
         Arc::into_inner(self.0)
     }
@@ -57,7 +57,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Vector<T> {
     }
 }
 
-/// Memory of vectors that are not needed any more.
+/// A pool of reusable vector allocations.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Pool<T> {
     spare: Vec<Vec<T>>,
@@ -66,12 +66,13 @@ pub(super) struct Pool<T> {
 }
 
 impl<T> Pool<T> {
-    /// Memory for a vector: used before, or none yet.
+    /// Returns a recycled buffer, or a new empty one.
     pub(super) fn fresh(&mut self) -> Vec<T> {
         self.spare.pop().unwrap_or_default()
     }
 
-    /// Keeps the memory of a vector that is not needed any more, for as many as a round trains, sends and receives.
+    /// Keeps an unshared vector's allocation for reuse. The pool holds up to three buffers per vector sent,
+    /// for training, sending and receiving.
     pub(super) fn recycle(&mut self, vector: Vector<T>) {
         if self.spare.len() < 3 * self.in_use
             && let Some(memory) = vector.into_vec()
@@ -80,7 +81,7 @@ impl<T> Pool<T> {
         }
     }
 
-    /// Memory beyond what the next round sends.
+    /// Removes a buffer from the pool if it holds more than the next round needs for sending.
     pub(super) fn surplus(&mut self) -> Option<Vec<T>> {
         if self.spare.len() > self.in_use { self.spare.pop() } else { None }
     }

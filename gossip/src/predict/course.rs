@@ -1,24 +1,26 @@
-//! The consensus distance of a run that is not in equilibrium yet: everybody starts with one model, and
-//! disagreement comes to its level only after as many rounds as the graph takes to forget.
+//! Predicts the consensus distance of a run that has not reached equilibrium. All nodes start from the same
+//! model, so disagreement builds up over the graph's mixing time.
 //!
-//! Changes like those of the last rounds are added up from equal models for as many rounds as there were, on
-//! the course of the learning rate. What nodes have in common counts as nothing where a few rounds show less
-//! than that: steps on a sharp loss take back part of the step before, and such an estimate would be
-//! multiplied by the square of what adds up.
+//! The prediction starts from equal models and accumulates changes like those of recent rounds, once for each
+//! elapsed round, scaled by the learning rate schedule.
+//!
+//! The estimate of the persistent part of the changes is clamped at zero. On a sharp loss each step partly
+//! undoes the previous one, so a few rounds can give a negative estimate, which the accumulation would
+//! amplify quadratically.
 
 use super::Pilot;
 use crate::{Schedule, analysis::dense::Dense, sketch::pilot};
 use std::collections::VecDeque;
 
-/// Rounds whose changes are remembered.
+/// Number of recent rounds whose changes are kept.
 pub const KEPT: usize = 16;
 
-/// Sums over the rounds so far of the mixing since each of them.
+/// For all rounds so far, sums of the mixing that has been applied since each round.
 #[derive(Debug, Clone)]
 struct Course {
     identity: Dense,
-    /// `Σ_s η_s M_s` and `Σ_s η_s² M_s M_sᵀ` over the rounds s, `M_s` being all mixing since round s without the
-    /// mean and `η_s` the round's learning rate.
+    /// `drift` is `Σ_s η_s M_s` and `noise` is `Σ_s η_s² M_s M_sᵀ`. `M_s` is the product of the mixing
+    /// matrices since round s with the mean removed, and `η_s` is that round's learning rate.
     drift: Dense,
     noise: Dense,
     rounds: u64,
@@ -50,8 +52,8 @@ impl Course {
         self.rounds += 1;
     }
 
-    /// Number of rounds over which changes add up, if they keep their direction: `(1 + λ)/(1 − λ)` where one
-    /// λ rules.
+    /// Returns the number of rounds over which changes in a constant direction accumulate. If one eigenvalue
+    /// λ dominates, it is `(1 + λ)/(1 − λ)`.
     fn memory(&self) -> f64 {
         let sum = self.drift.norm().powi(2);
         let each = self.noise.trace();
@@ -64,40 +66,43 @@ impl Course {
             return None;
         }
         let gram = Dense { n, data: pilot.gram.concat() };
-        // The common part of the nodes' changes is estimated over a few rounds, and comes out below nothing
-        // where each round takes back some of the last, as small steps on sharp losses do.
+        // The persistent part of the changes is estimated from a few rounds. It can come out negative when
+        // each round partly undoes the previous one, as on a sharp loss.
         let drift = self.drift.times(&gram).times(&self.drift.transposed()).trace().max(0.0);
         Some((drift + pilot.noise * self.noise.trace()) / n as f64).filter(|distance| distance.is_finite())
     }
 }
 
-/// The prediction of a run under way: what the graph makes of changes like those of the last rounds, in as many
-/// rounds as have been done since all had one model, if changes go with the learning rate. It looks back for as
-/// long as changes add up on this graph.
+/// Predicts the consensus distance during a run from the changes of recent rounds.
+///
+/// It assumes that the nodes started from one model and that changes are proportional to the learning rate.
+/// The look-back window is the number of rounds over which changes accumulate on this graph.
 #[derive(Debug, Clone)]
 pub struct Forecast {
     schedule: Schedule,
     repeats: u64,
     course: Course,
-    /// Sketches of the changes of the last rounds over the learning rate: by round, by node.
+    /// Sketches of recent changes divided by the learning rate, indexed by round and then by node.
     changes: VecDeque<Vec<Vec<f32>>>,
 }
 
 impl Forecast {
-    /// The forecast for a graph, with `repeats` mixing steps a round.
+    /// Creates a forecast for a schedule with `repeats` mixing steps per round.
     pub fn new(schedule: Schedule, repeats: u64) -> Self {
         let course = Course::new(schedule.nodes());
         Self { schedule, repeats: repeats.max(1), course, changes: VecDeque::new() }
     }
 
-    /// Number of nodes, `n`.
+    /// Returns the number of nodes, `n`.
     pub fn nodes(&self) -> usize {
         self.schedule.nodes()
     }
 
-    /// The expected `(1/n) Σ‖x_i − x̄‖²` after `round`, in which the nodes made these changes (sketches, in the
-    /// nodes' order; `None`: not known), `rate` being the learning rate of every round. Rounds come in ascending
-    /// order. `None` with fewer than two known rounds in a row, and when the matrices are not doubly stochastic.
+    /// Returns the expected `(1/n) Σ‖x_i − x̄‖²` after `round`. Call it with increasing rounds.
+    ///
+    /// `changes` holds a sketch of each node's change in that round, if known. `rate` gives the learning rate
+    /// of any round. Returns `None` without two consecutive rounds of known changes, or if the matrices are
+    /// not doubly stochastic.
     pub fn after(
         &mut self,
         round: u64,

@@ -1,5 +1,5 @@
-//! Predictions from theory, before and during a run: the topology's part of generalisation bounds, how far
-//! nodes will be apart, how large a step may be, how fast loss would kill a run without a ledger.
+//! Theoretical predictions for a run: the topology's factor in generalisation bounds, the consensus distance,
+//! the largest safe step size, and how quickly message loss would make a run without a ledger diverge.
 
 mod course;
 
@@ -7,9 +7,9 @@ use crate::{Schedule, analysis::dense::Dense};
 pub use course::{Forecast, KEPT};
 use serde::{Deserialize, Serialize};
 
-/// `κ_λ = sup_{t ≥ 1} t · Σ_{s<t} λ^(t−1−s)/(s+1)`, the constant of the consensus lemma for steps that
-/// fall like 1/t; 1 for λ = 0, and infinite from λ = 1 on. λ within 1e-6 of 1 is bounded by the first
-/// fifty million terms.
+/// Returns `κ_λ = sup_{t ≥ 1} t · Σ_{s<t} λ^(t−1−s)/(s+1)`, the constant of the consensus lemma for step
+/// sizes that decay as 1/t. It is 1 for λ = 0 and infinite for λ ≥ 1. For λ within 1e-6 of 1, only the first
+/// fifty million terms are considered.
 pub fn kappa(lambda: f64) -> f64 {
     if lambda >= 1.0 {
         return f64::INFINITY;
@@ -24,14 +24,15 @@ pub fn kappa(lambda: f64) -> f64 {
     largest
 }
 
-/// `(1 + 6 √m κ_λ)/m`, the factor by which the topology enters the generalisation bound of Sun, Shen and
-/// Tao (arXiv:2310.03461, recalled). Its trend in m is what counts, not its value.
+/// Returns `(1 + 6 √m κ_λ)/m`, the topology's factor in the generalisation bound of Sun, Shen and Tao
+/// (arXiv:2310.03461, cited from memory). Only its trend in m is meaningful, not its value.
 pub fn topology_factor(nodes: usize, lambda: f64) -> f64 {
     let m = nodes as f64;
     (1.0 + 6.0 * m.sqrt() * kappa(lambda)) / m
 }
 
-/// Rounds in which disagreement shrinks by `factor` (below 1), `⌈ln factor / ln λ⌉`; `None` from λ = 1 on.
+/// Returns `⌈ln factor / ln λ⌉`, the number of rounds that shrink disagreement by `factor` (below 1). Returns
+/// `None` for λ ≥ 1.
 pub fn rounds_to(factor: f64, lambda: f64) -> Option<u64> {
     if lambda >= 1.0 {
         return None;
@@ -39,14 +40,15 @@ pub fn rounds_to(factor: f64, lambda: f64) -> Option<u64> {
     Some(libm::ceil((libm::log(factor) / libm::log(lambda)).max(1.0)) as u64)
 }
 
-/// The largest step that stays stable on an `L`-smooth objective when mass may fall to `delta`
-/// (`inf_w` of the analysis): `2δ/L`.
+/// Returns `2δ/L`, the largest stable step size on an `L`-smooth objective when mass can fall to `delta`
+/// (`inf_w` in the analysis).
 pub fn safe_step(delta: f64, smoothness: f64) -> f64 {
     2.0 * delta / smoothness
 }
 
-/// Rounds until push-sum training without a ledger diverges when messages are lost with probability
-/// `loss`: the mass falls by `1 − p·deg/(deg + 1)` a round until `η n/W > 2/L`. `None` without loss.
+/// Returns the number of rounds until push-sum training without a ledger diverges, if messages are lost with
+/// probability `loss`. The mass shrinks by a factor of `1 − p·deg/(deg + 1)` per round until `η n/W > 2/L`.
+/// Returns `None` if no messages are lost.
 pub fn rounds_until_loss_diverges(loss: f64, degree: f64, step_times_smoothness: f64) -> Option<u64> {
     let kept = 1.0 - loss * degree / (degree + 1.0);
     if kept >= 1.0 {
@@ -55,18 +57,18 @@ pub fn rounds_until_loss_diverges(loss: f64, degree: f64, step_times_smoothness:
     Some(libm::ceil((libm::log(step_times_smoothness / 2.0) / libm::log(kept)).max(0.0)) as u64)
 }
 
-/// Changes that nodes make in a round, estimated from the first rounds.
+/// Statistics of the nodes' per-round changes, estimated from a few rounds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Pilot {
-    /// `n × n`: inner products of the nodes' mean changes after the mean over nodes is taken out, `D Dᵀ`.
+    /// The `n × n` Gram matrix `D Dᵀ` of the nodes' mean changes, after subtracting the mean over nodes.
     pub gram: Vec<Vec<f64>>,
-    /// Squared length of the random part of one node's change in a round (`η²σ²d` for SGD).
+    /// Squared norm of the random part of one node's change in a round (`η²σ²d` for SGD).
     pub noise: f64,
 }
 
 impl Pilot {
-    /// Changes that differ in no special direction: `heterogeneity` is the mean over nodes of the squared
-    /// distance between a node's mean change and the mean over nodes.
+    /// Creates statistics for changes that differ equally in all directions. `heterogeneity` is the mean
+    /// squared distance between a node's mean change and the mean over nodes.
     pub fn isotropic(nodes: usize, heterogeneity: f64, noise: f64) -> Self {
         let n = nodes as f64;
         let scale = heterogeneity * n / (n - 1.0).max(1.0);
@@ -75,9 +77,11 @@ impl Pilot {
     }
 }
 
-/// The stationary mean of `(1/n) Σ‖x_i − x̄‖²` after mixing, for adapt-then-combine with `repeats` mixing
-/// steps a round (multiple gossip), averaged over the phases of the schedule. `None` when the matrices
-/// are not doubly stochastic or never repeat, when they do not contract, or for a pilot of another size.
+/// Returns the stationary mean of `(1/n) Σ‖x_i − x̄‖²` after mixing, averaged over the phases of the
+/// schedule. It assumes adapt-then-combine with `repeats` mixing steps per round.
+///
+/// Returns `None` if the matrices are not doubly stochastic, never repeat or do not contract, or if `pilot`
+/// is for a different number of nodes.
 ///
 /// For a symmetric matrix it is `(1/n) Σ_{k≥2} [(λ^Q/(1−λ^Q))²‖u_kᵀD‖² + λ^{2Q}/(1−λ^{2Q}) noise]`.
 pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> Option<f64> {
@@ -98,7 +102,7 @@ pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> O
         m.minus_limit(&means)
     };
     let identity = centred(Dense::identity(n));
-    // Deviation after a round is `step(deviation + change)`; over one cycle an affine map.
+    // The deviation after a round is `step(deviation + change)`, so one period is an affine map.
     let mut map = identity.clone();
     let mut drift = Dense::zeros(n);
     let mut noise = Dense::zeros(n);
@@ -119,8 +123,8 @@ pub fn consensus_distance(schedule: &Schedule, repeats: u64, pilot: &Pilot) -> O
     None
 }
 
-/// How nodes deviate from their mean when a cycle begins: `drift` by their mean changes, `noise` as the
-/// covariance of the random part.
+/// The nodes' deviation from their mean at the start of a period. `drift` comes from their mean changes, and
+/// `noise` is the covariance of the random part.
 struct Deviations {
     drift: Dense,
     noise: Dense,

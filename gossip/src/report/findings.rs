@@ -1,4 +1,4 @@
-//! Faults of a schedule, and better choices.
+//! Checks a topology report for problems and suggests fixes.
 
 use super::{Mode, Report};
 use crate::{Params, make, schedule::Schedule};
@@ -9,22 +9,22 @@ use std::{fmt, sync::Arc};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
-    /// The run cannot reach consensus, or not with these settings.
+    /// The run cannot reach consensus with these settings.
     Error,
-    /// The run can reach consensus, but badly, or with something to spare.
+    /// The run can reach consensus, but it is slow, fragile or wasteful.
     Warning,
 }
 
-/// One thing to know before the run starts.
+/// An error or warning about a topology.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// Severity.
     pub level: Level,
-    /// A short name that stays: E1 not strongly connected, E2 periodic, E3 not symmetric; W1 slow, W2 below
-    /// the size requirement, W3 unbalanced, W4 mass not needed, W5 loss without ledger, W6 not a power of
-    /// two.
+    /// A stable code. Errors: E1 not strongly connected, E2 periodic, E3 not symmetric. Warnings: W1 slow
+    /// mixing, W2 too many nodes for the topology, W3 unbalanced mass, W4 push mode not needed, W5 message
+    /// loss without a ledger, W6 node count not a power of two.
     pub code: String,
-    /// The fault, and what would help.
+    /// Description of the problem and how to fix it.
     pub text: String,
 }
 
@@ -35,7 +35,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// A check of a report: its complaint, if it has one.
+/// A check that returns a message if it finds a problem in the report.
 type Check = fn(&Report) -> Option<String>;
 
 pub(super) fn find(report: &Report) -> Vec<Finding> {
@@ -73,7 +73,7 @@ fn periodic(report: &Report) -> Option<String> {
     let single = report.analysis.nodes <= 1 || report.analysis.components.len() > 1;
     (period != 1 && !single).then(|| {
         format!(
-            "all cycles are multiples of {period}: mass moves in circles; let some node keep a part of it"
+            "the graph is periodic (all cycle lengths are multiples of {period}), so mixing never converges; give some node a self-weight"
         )
     })
 }
@@ -82,11 +82,11 @@ fn not_symmetric(report: &Report) -> Option<String> {
     let symmetric = report.plan.mode == Mode::Push || report.analysis.symmetric;
     (!symmetric).then(|| {
         let off = report.analysis.row_error;
-        format!("symmetric mode needs symmetric matrices (a row sum is off by {off:.3}); expected push mode")
+        format!("symmetric mode needs symmetric matrices (a row sum is off by {off:.3}); use push mode")
     })
 }
 
-/// Mixing steps a round that bring `λ^Q` to a tenth.
+/// Suggests a number of mixing steps per round Q that brings `λ^Q` down to 0.1.
 fn enough_repeats(report: &Report) -> String {
     let lambda = report.analysis.lambda;
     if let Some(rounds) = report.analysis.exact_after {
@@ -110,7 +110,7 @@ fn too_many_nodes(report: &Report) -> Option<String> {
     let kappa = report.kappa.filter(|kappa| *kappa > limit)?;
     let repeats = enough_repeats(report);
     Some(format!(
-        "kappa {kappa:.2} is above √n = {limit:.2}: the topology is below the size requirement, expect collapse as nodes are added; \
+        "kappa {kappa:.2} is above √n = {limit:.2}: the topology mixes too slowly for its size, and accuracy may collapse as nodes are added; \
          try an exponential graph, base-graph or {repeats}"
     ))
 }
@@ -130,7 +130,9 @@ fn unbalanced(report: &Report) -> Option<String> {
 
 fn mass_not_needed(report: &Report) -> Option<String> {
     let needless = report.plan.mode == Mode::Push && report.analysis.symmetric && report.plan.loss == 0.0;
-    needless.then(|| "the matrices are symmetric: without faults symmetric mode does the same".to_owned())
+    needless.then(|| {
+        "the matrices are symmetric: without message loss, symmetric mode gives the same result".to_owned()
+    })
 }
 
 fn loss_without_ledger(report: &Report) -> Option<String> {
@@ -149,6 +151,6 @@ fn not_a_power_of_two(report: &Report) -> Option<String> {
     let base = Arc::from(make("base-graph", &Params::new()).ok()?);
     let rounds = Schedule::new(base, nodes, 0).ok()?.period()?;
     Some(format!(
-        "{nodes} is not a power of two: never exact; base-graph with degree 1 is exact in {rounds} rounds"
+        "{nodes} is not a power of two, so averaging is never exact; base-graph with degree 1 is exact in {rounds} rounds"
     ))
 }

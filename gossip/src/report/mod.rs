@@ -1,5 +1,5 @@
-//! The topology report: what to expect of a schedule before the run starts, with errors that forbid it
-//! and warnings that say what to change. A plain data structure; [`std::fmt::Display`] is its text.
+//! The topology report, which predicts how a schedule will behave before the run starts. Errors prevent the
+//! run, and warnings suggest changes. The report is plain data, and [`std::fmt::Display`] renders it as text.
 
 #[allow(deprecated, reason = "programs that use it")]
 pub use crate::renamed::Plan;
@@ -16,42 +16,44 @@ mod text;
 
 pub use findings::{Finding, Level};
 
-/// How peers mix.
+/// How peers mix their models.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// Pairs of peers exchange models and move towards each other; needs symmetric matrices.
+    /// Pairs of peers exchange models and move towards each other. Requires symmetric matrices.
     Symmetric,
-    /// Peers push shares of model and mass; any strongly connected graph.
+    /// Peers push shares of their model and mass (push-sum). Works on any strongly connected graph.
     Push,
 }
 
-/// Facts known of the run. Unknown ones leave their lines out of the report.
+/// The settings of a run that the report takes into account. Predictions that need an unknown setting are
+/// omitted.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MixingSetup {
     /// How peers mix.
     pub mode: Mode,
-    /// Mixing steps a round (multiple gossip), at least 1.
+    /// Mixing steps per round, at least 1.
     pub repeats: u64,
-    /// Rounds of the run.
+    /// Number of rounds in the run.
     pub rounds: Option<u64>,
-    /// Learning rate, as the change of a model per unit of gradient in a round.
+    /// Effective learning rate: the model's change in one round per unit of gradient.
     pub step: Option<f64>,
     /// Largest curvature of the objective, `L`.
     pub smoothness: Option<f64>,
     /// Probability that a message is lost.
     pub loss: f64,
-    /// Whether the ledger keeps the mass of lost messages. False only to show what happens.
+    /// Whether the ledger recovers the mass of lost messages. Set it to false only to predict the effect of
+    /// having no ledger.
     pub ledger: bool,
-    /// Changes measured in the first rounds.
+    /// Statistics of the changes in the first rounds.
     pub pilot: Option<Pilot>,
-    /// One message, without the mass.
+    /// Size of one message, excluding the mass.
     pub message: Bytes,
 }
 
 impl MixingSetup {
-    /// A setup of which only the mode is known: one mixing step a round, no loss, with ledger.
+    /// Creates a setup with the given mode, one mixing step per round, no message loss and a ledger.
     pub fn new(mode: Mode) -> Self {
         let rounds = None;
         let step = None;
@@ -62,50 +64,53 @@ impl MixingSetup {
     }
 }
 
-/// Report of a schedule: its plan, the facts of the analysis, and the findings.
+/// The report on a schedule: the run's settings, the analysis, predictions and findings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
-    /// `kind` of the topology.
+    /// The topology's `kind`.
     pub topology: String,
-    /// Facts known of the run.
+    /// The settings of the run.
     pub plan: MixingSetup,
-    /// Facts of the schedule; rates are per mixing step.
+    /// Properties of the schedule. Its rates are per mixing step.
     pub analysis: Analysis,
     /// `λ^Q`: factor by which disagreement shrinks in a round.
     pub lambda_round: f64,
     /// `1 − λ^Q`, the spectral gap of a round.
     pub gap: f64,
-    /// The constant of the consensus lemma; `None` when it is infinite.
+    /// The constant κ of the consensus lemma, or `None` if it is infinite.
     pub kappa: Option<f64>,
     /// Rounds until disagreement is down to 1 %.
     pub rounds_to_1e2: Option<u64>,
     /// Rounds until disagreement is down to 0.1 %.
     pub rounds_to_1e3: Option<u64>,
-    /// Bytes that a node sends in a round, for f32 models: `parameters` of them times d, and `fixed`.
+    /// Bytes that a node sends per round, for `f32` models.
     pub bytes: Bytes,
-    /// Predicted `(1/n) Σ‖x_i − x̄‖²`, given a pilot.
+    /// Predicted consensus distance `(1/n) Σ‖x_i − x̄‖²`, if change statistics are available.
     pub consensus_distance: Option<f64>,
-    /// Largest safe step, given the smoothness.
+    /// Largest safe step size, if the smoothness is known.
     pub safe_step: Option<f64>,
-    /// `(1 + 6 √m κ)/m`; `None` when it is infinite.
+    /// The topology's factor `(1 + 6 √m κ)/m` in the generalisation bound, or `None` if it is infinite.
     pub topology_factor: Option<f64>,
-    /// `topology_factor` over twice as many nodes, relative to this one; `None` where there is no such graph.
+    /// Ratio of `topology_factor` with twice as many nodes to its current value. `None` if the topology does
+    /// not support that size.
     pub doubling: Option<f64>,
-    /// Errors first.
+    /// Errors, followed by warnings.
     pub findings: Vec<Finding>,
 }
 
-/// Bytes per node and round as a line in the number of parameters d: mean over nodes and rounds.
+/// A byte count of `per_parameter · d + fixed` for a model of d parameters. In a report it is the mean per
+/// node and round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Bytes {
     /// Bytes for each parameter.
     pub per_parameter: f64,
-    /// Bytes beside (the mass).
+    /// Bytes that do not depend on the model size, such as the mass.
     pub fixed: f64,
 }
 
 impl Report {
-    /// The report of a schedule in a setup. `O(n³)` in time, for twice the nodes as well.
+    /// Builds the report for a schedule. It takes `O(n³)` time and also analyses the topology with twice as
+    /// many nodes.
     pub fn new(schedule: &Schedule, plan: MixingSetup) -> Self {
         let analysis = analyse(schedule);
         let repeats = plan.repeats.max(1);
@@ -114,7 +119,7 @@ impl Report {
         let factor = finite(topology_factor(analysis.nodes, lambda_round));
         let messages = analysis.messages_mean * repeats as f64;
         let mass = if plan.mode == Mode::Push { 8.0 } else { 0.0 };
-        // After the rounds of an exact schedule nothing is left, however large the factor.
+        // An exact schedule removes all disagreement in one period, whatever the target factor.
         let rounds_to = |factor| match analysis.exact_after {
             Some(rounds) => Some(rounds.div_ceil(repeats)),
             None => rounds_to(factor, lambda_round),
@@ -142,12 +147,12 @@ impl Report {
         report
     }
 
-    /// Whether the run may start.
+    /// Returns whether the report has no errors, so that the run may start.
     pub fn accepted(&self) -> bool {
         self.findings.iter().all(|finding| finding.level != Level::Error)
     }
 
-    /// Rounds until loss without a ledger makes the run diverge, if that is what is planned.
+    /// Returns the number of rounds until message loss makes the run diverge, for push mode without a ledger.
     fn loss_horizon(&self) -> Option<u64> {
         let MixingSetup { loss, ledger, step, smoothness, mode, .. } = &self.plan;
         if *ledger || *mode != Mode::Push {

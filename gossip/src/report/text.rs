@@ -1,4 +1,4 @@
-//! The report as text.
+//! Renders the topology report as text.
 
 use super::{Bytes, Mode, Report};
 use std::fmt;
@@ -16,7 +16,7 @@ pub(super) fn write(report: &Report, f: &mut fmt::Formatter<'_>) -> fmt::Result 
     let aperiodic = yes(facts.cycle_period == 1);
     writeln!(f, "strongly connected: {connected}   aperiodic: {aperiodic}   doubly stochastic: {doubly}")?;
     let exact = facts.exact_after.map(|rounds| format!(" (exact every {rounds} rounds)")).unwrap_or_default();
-    let sample = if facts.periodic { "" } else { " (of a sample)" };
+    let sample = if facts.periodic { "" } else { " (sampled)" };
     let lambda = report.lambda_round;
     let gap = report.gap;
     let kappa = maybe(report.kappa, 3);

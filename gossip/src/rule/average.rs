@@ -1,4 +1,4 @@
-//! Train, then average with the neighbours: what most algorithms over undirected graphs do.
+//! Local training followed by averaging with the neighbours, as in most algorithms for undirected graphs.
 
 use super::{
     Local, Matrix, NoKeys, Params, Round, Rule, RuleError, RuleParamError, doubly_stochastic, local::Ends,
@@ -6,24 +6,25 @@ use super::{
 };
 use crate::kernel::mix_repeatedly;
 
-/// `x ← W^Q y(x)`, with `y` the end of the local steps; or, combining while adapting, `x ← W x + y(x) − x`.
+/// Gossip averaging. With `y(x)` the result of local training, adapt-then-combine is `x ← W^Q y(x)` and
+/// combine-while-adapting is `x ← W x + y(x) − x`.
 #[derive(Debug, Clone)]
 pub struct Average {
     local: Local,
     repeats: u64,
-    /// Mixes the models of before the training, which then need not have ended.
+    /// Whether to mix the models from before training, so that communication can overlap with training.
     while_training: bool,
     x: Matrix,
     ends: Ends,
 }
 
 impl Average {
-    /// The rule with so many mixing steps a round.
+    /// Creates the algorithm with `repeats` mixing steps per round.
     pub fn new(local: Local, repeats: u64) -> Self {
         Self { local, repeats, while_training: false, x: Matrix::new(), ends: Ends::default() }
     }
 
-    /// The rule that combines while adapting.
+    /// Switches to the combine-while-adapting form.
     #[must_use]
     pub fn while_training(self) -> Self {
         Self { while_training: true, ..self }
@@ -46,7 +47,7 @@ impl Rule for Average {
             doubly_stochastic(&round, round.number * self.repeats + step)?;
         }
         let ends = self.ends.train(&mut round, &self.local, &self.x);
-        // Changes are what is added, as in push mode: over the same matrices both give the same bits.
+        // Add the changes as push mode does, so that both give identical bits on the same matrices.
         let changes = plus(&ends, -1.0, &self.x);
         let mixed = |models: &Matrix| mix_repeatedly(round.schedule, round.number, self.repeats, models);
         self.x = if self.while_training {

@@ -1,4 +1,5 @@
-//! Compressed gossip: everybody keeps the same public copies, and only compressed differences travel.
+//! Compressed gossip. Neighbours hold identical public copies of each other's models and send only compressed
+//! updates to those copies.
 
 use super::{
     Local, Matrix, Round, Rule, RuleError, RuleParamError, doubly_stochastic, local::Ends, plus, refuse,
@@ -6,8 +7,8 @@ use super::{
 use crate::{kernel::mix, machine::Method};
 use serde_json::Value;
 
-/// `q = C(y(x) − x̂)`, `x̂ ← x̂ + q`, `x ← y(x) + γ (W x̂ − x̂)` (Koloskova, Stich and Jaggi 2019), with `x̂`
-/// starting at 0.
+/// CHOCO-style gossip: `q = C(y(x) − x̂)`, `x̂ ← x̂ + q`, `x ← y(x) + γ (W x̂ − x̂)` (Koloskova, Stich and
+/// Jaggi 2019). The public copies `x̂` start at 0.
 #[derive(Debug, Clone)]
 pub struct Compressed {
     local: Local,
@@ -19,7 +20,7 @@ pub struct Compressed {
 }
 
 impl Compressed {
-    /// The rule with consensus step γ; `compressor` is passed on as it is.
+    /// Creates the algorithm with consensus step γ. `compressor` is stored without being validated.
     pub fn new(local: Local, gamma: f64, compressor: Value) -> Self {
         Self { local, gamma, compressor, x: Matrix::new(), copies: Matrix::new(), ends: Ends::default() }
     }

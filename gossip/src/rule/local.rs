@@ -1,20 +1,23 @@
-//! The local rule: a node's own part of a round, as numbers.
+//! The settings of a node's local training.
 
 use super::Matrix;
 use crate::Params;
 use serde::{Deserialize, Serialize};
 
-/// The local rule: K steps of SGD with these additions. All 0 is plain SGD.
+/// Modifications to the local SGD steps. If all are 0, the steps are plain SGD.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Local {
-    /// Radius of SAM: gradients are taken at `y + rho · g/‖g‖`, two passes a step.
+    /// Radius of sharpness-aware minimisation (SAM). Gradients are taken at `y + rho · g/‖g‖`, which takes
+    /// two passes per step.
     pub rho: f64,
-    /// Heavy ball, from rest in every round: `y⁺ = y − η g + momentum · (y − y⁻)`.
+    /// Heavy-ball momentum, below 1 and reset each round: `y⁺ = y − η g + momentum · (y − y⁻)`.
     pub momentum: f64,
-    /// Pull towards the start of the round: `prox · (y − y₀)` is added to the gradient.
+    /// Proximal coefficient. Adds `prox · (y − y₀)` to the gradient, where `y₀` is the round's starting
+    /// point.
     pub prox: f64,
-    /// Relaxed start: `y₀ = z + relax · (z − y_K)`, with `y_K` the end of the node's last round.
+    /// Relaxed initialisation. Training starts at `y₀ = z + relax · (z − y_K)`, where `y_K` is the node's
+    /// previous training result.
     pub relax: f64,
 }
 
@@ -22,10 +25,10 @@ impl Local {
     /// Plain SGD.
     pub const SGD: Self = Self { rho: 0.0, momentum: 0.0, prox: 0.0, relax: 0.0 };
 
-    /// The keys that a run file may give with any algorithm.
+    /// The keys that a run file can set for any decentralised algorithm.
     pub const KEYS: [&str; 4] = ["rho", "momentum", "prox", "relax"];
 
-    /// This rule, overridden by `params`, and the keys that belong to somebody else.
+    /// Overrides these settings from `params`. Returns the result and the remaining keys.
     pub(super) fn with(self, params: &Params) -> Result<(Self, Params), String> {
         let mut all = crate::topology::params_of(&self);
         let (mine, own): (Params, Params) =
@@ -47,12 +50,12 @@ impl Local {
     }
 }
 
-/// Ends of the nodes' last round, for relaxed starts.
+/// Each node's training result from the previous round, for relaxed initialisation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Ends(Option<Matrix>);
 
 impl Ends {
-    /// Ends of the local steps of all nodes from `models`.
+    /// Trains every node from `models` and returns the results.
     pub(super) fn train(
         &mut self,
         round: &mut super::Round<'_>,
@@ -74,7 +77,7 @@ impl Ends {
 }
 
 impl Local {
-    /// `z + relax · (z − last)`.
+    /// Returns the relaxed starting point `z + relax · (z − last)`.
     pub fn relaxed(&self, model: &[f64], last: &[f64]) -> Vec<f64> {
         model.iter().zip(last).map(|(z, last)| z + self.relax * (z - last)).collect()
     }

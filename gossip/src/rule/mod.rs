@@ -1,11 +1,12 @@
-//! A decentralised algorithm: what nodes do alone in a round, and how they mix. One file of
-//! [`crate::rules`] holds one algorithm.
+//! The interface and registry of decentralised algorithms. Each file in [`crate::rules`] defines one
+//! algorithm.
 //!
-//! What a node does alone is [`Local`]: numbers, which whoever trains turns into steps (in this project a
-//! local plan of the federated algorithms), so that SAM, momentum, a prox term and a relaxed start combine
-//! with any mixing and no rule knows what a gradient is. How nodes mix is [`Rule::round`], for all nodes at
-//! once in `f64`: the definition of the algorithm, against which tests and simulations hold what peers do
-//! over a network ([`crate::machine`], by [`Rule::method`]).
+//! An algorithm has two parts. [`Local`] holds the settings of local training, which the trainer turns into
+//! steps (in Starling, a local plan of the `algorithms` crate). SAM, momentum, a proximal term and relaxed
+//! initialisation therefore combine with any mixing method.
+//!
+//! [`Rule::round`] defines the mixing for all nodes at once in `f64`. It is the reference with which tests
+//! and simulations compare networked peers, which run [`crate::machine`] with [`Rule::method`].
 
 mod average;
 mod compressed;
@@ -25,32 +26,32 @@ pub use push::Push;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 
-/// Vectors of all nodes: n of length d.
+/// One vector of length d for each of the n nodes.
 pub type Matrix = Vec<Vec<f64>>;
 
-/// Work of the nodes without their neighbours. Lengths are d throughout.
+/// The local computation of the nodes. All vectors have length d, and `at` is `(node, round)`.
 pub trait Task {
-    /// End of the local steps of `node` in `round` that begin at `start`; `shift` is added to each
+    /// Runs a node's local steps from `start` and returns the final weights. `shift` is added to each
     /// gradient.
     fn train(&mut self, at: (usize, u64), start: &[f64], local: &Local, shift: Option<&[f64]>) -> Vec<f64>;
 
-    /// A stochastic gradient of `node` at `point`, on the examples of `round`.
+    /// Returns a node's stochastic gradient at `point`, on that round's examples.
     fn gradient(&mut self, at: (usize, u64), point: &[f64]) -> Vec<f64>;
 
-    /// The vector that neighbours decode after `node` compressed `vector` in `round`.
+    /// Compresses `vector` and returns it as the node's neighbours would decode it.
     fn compress(&mut self, at: (usize, u64), vector: &[f64]) -> Vec<f64>;
 
-    /// The learning rate of a round.
+    /// Returns the learning rate of `round`.
     fn step(&self, round: u64) -> f64;
 }
 
-/// A round that is to be done.
+/// The inputs of one round.
 pub struct Round<'a> {
-    /// Number of the round, from 0 on.
+    /// Zero-based round number.
     pub number: u64,
-    /// The matrices.
+    /// The mixing matrices.
     pub schedule: &'a Schedule,
-    /// The nodes' own part.
+    /// The nodes' local computation.
     pub task: &'a mut dyn Task,
 }
 
@@ -60,105 +61,105 @@ impl Debug for Round<'_> {
     }
 }
 
-/// An algorithm with the state of all its nodes.
+/// A decentralised algorithm, holding the state of all nodes.
 pub trait Rule: Send + Debug {
-    /// Sets the models that the nodes start with. Called once, first.
+    /// Sets the nodes' initial models. Call it once, before the first round.
     fn begin(&mut self, models: Matrix);
 
-    /// Does a round.
+    /// Runs one round for all nodes.
     fn round(&mut self, round: Round<'_>) -> Result<(), RuleError>;
 
-    /// Models that are trained from, evaluated and published.
+    /// Returns the models that are trained, evaluated and published.
     fn models(&self) -> Matrix;
 
-    /// All vectors by name, for tests and tools; a mass is a vector of length 1.
+    /// Returns all state vectors by name, for tests and tools. A mass is a vector of length 1.
     fn vectors(&self) -> Vec<(&'static str, Matrix)>;
 
-    /// Mixing steps in a round.
+    /// Returns the number of mixing steps per round.
     fn repeats(&self) -> u64 {
         1
     }
 
-    /// Barrier between the rounds of peers, if the algorithm has one; else the run file does.
+    /// Returns the barrier that the algorithm requires. If `None`, the run file chooses.
     fn barrier(&self) -> Option<Barrier> {
         None
     }
 
-    /// Mixing method of the peers.
+    /// Returns the mixing method that peers use.
     fn method(&self) -> Method {
         Method::Average
     }
 
-    /// How vectors are compressed, if they are, in the words of the compressors' crate.
+    /// Returns the compressor's settings, in the format of the `algorithms` crate, if vectors are compressed.
     fn compressor(&self) -> Option<&serde_json::Value> {
         None
     }
 }
 
-/// Why a round cannot be done.
+/// An error from running a round.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
-    /// The matrices do not average.
-    #[error("topology `{0}`: plain averaging needs doubly stochastic matrices, expected push mode")]
+    /// The matrices are not doubly stochastic, so plain averaging would be biased.
+    #[error("topology `{0}`: plain averaging needs doubly stochastic matrices; use push mode")]
     NotDoublyStochastic(&'static str),
-    /// `RelaySum` off a tree.
+    /// `RelaySum` was given a graph that is not a tree.
     #[error(transparent)]
     Relay(#[from] crate::kernel::RelayError),
 }
 
-/// Builds a rule from its own keys and the local rule.
+/// A function that builds an algorithm from its specific keys and the local training settings.
 pub type Make = fn(&Params, Local) -> Result<Box<dyn Rule>, RuleParamError>;
 
-/// One row of the registry.
+/// An entry in the registry of decentralised algorithms.
 #[derive(Debug, Clone, Copy)]
 pub struct Row {
-    /// `kind` in a run file.
+    /// The `kind` that selects the algorithm in a run file.
     pub name: &'static str,
-    /// The paper.
+    /// Citation of the algorithm's paper.
     pub citation: &'static str,
     /// Mixing mode of the peers.
     pub mode: Mode,
-    /// Local rule, unless the run file says otherwise.
+    /// Default local training settings, which a run file can override.
     pub local: Local,
-    /// Builds the rule from its own keys, or says which one is wrong.
+    /// Builds the algorithm, or returns an error that names the invalid key.
     pub make: Make,
-    /// Keys of the rule with their defaults.
+    /// Returns the algorithm's specific keys with their defaults.
     pub defaults: fn() -> Params,
 }
 
-/// Why a rule cannot be built from a run file.
+/// An error from building a decentralised algorithm from a run file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RuleParamError {
-    /// No rule of that name.
+    /// No algorithm has this name.
     #[error("unknown decentralised algorithm `{name}`, expected one of {known}")]
     Unknown {
-        /// The name asked for.
+        /// The requested name.
         name: String,
-        /// Every name there is.
+        /// Comma-separated names of all algorithms.
         known: String,
     },
-    /// A key is unknown or its value is wrong.
+    /// A key is unknown or its value is invalid.
     #[error("algorithm `{rule}`: {detail}")]
     Key {
-        /// The rule.
+        /// Name of the algorithm.
         rule: &'static str,
-        /// The error found.
+        /// Description of the problem.
         detail: String,
     },
 }
 
-/// An algorithm as a run file asks for it.
+/// A decentralised algorithm, configured from a run file.
 #[derive(Debug)]
 pub struct Chosen {
-    /// Registry row of the algorithm.
+    /// The algorithm's registry entry.
     pub row: &'static Row,
-    /// Local rule of the nodes.
+    /// The local training settings.
     pub local: Local,
-    /// How nodes mix.
+    /// The mixing part of the algorithm.
     pub rule: Box<dyn Rule>,
 }
 
-/// Builds the algorithm of that name. The keys of [`Local`] go with every algorithm.
+/// Builds the algorithm called `name`. Every algorithm accepts the keys of [`Local`].
 pub fn choose(name: &str, params: &Params) -> Result<Chosen, RuleParamError> {
     let Some(row) = RULES.iter().find(|row| row.name == name) else {
         let known = RULES.iter().map(|row| row.name).collect::<Vec<_>>().join(", ");
@@ -175,39 +176,40 @@ pub fn choose(name: &str, params: &Params) -> Result<Chosen, RuleParamError> {
     Ok(Chosen { row, local, rule })
 }
 
-/// A rule's own keys; unknown ones are errors.
+/// Parses an algorithm's specific keys. Unknown keys are errors.
 pub(crate) fn parse<C: DeserializeOwned>(params: &Params) -> Result<C, RuleParamError> {
     serde_json::from_value(serde_json::Value::Object(params.clone()))
         .map_err(|error| RuleParamError::Key { rule: "", detail: error.to_string() })
 }
 
-/// A value that is not possible.
+/// Creates the error for an out-of-range value.
 pub(crate) fn refuse(key: &str, value: impl std::fmt::Display, expected: &str) -> RuleParamError {
     RuleParamError::Key { rule: "", detail: format!("`{key}` is {value}, must be {expected}") }
 }
 
-/// The keys of a configuration struct, for [`Row::defaults`].
+/// Converts a configuration struct to parameters, for [`Row::defaults`].
 pub(crate) fn params_of<C: Serialize>(config: &C) -> Params {
     crate::topology::params_of(config)
 }
 
-/// The configuration of a rule without keys.
+/// The configuration of an algorithm without specific keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NoKeys {}
 
-/// `a + factor · b` for all nodes.
+/// Returns `a + factor · b` for all nodes.
 pub(crate) fn plus(a: &[Vec<f64>], factor: f64, b: &[Vec<f64>]) -> Matrix {
     let row = |(a, b): (&Vec<f64>, &Vec<f64>)| a.iter().zip(b).map(|(a, b)| a + factor * b).collect();
     a.iter().zip(b).map(row).collect()
 }
 
-/// Gradients of all nodes.
+/// Returns each node's gradient at its point in `at`.
 pub(crate) fn gradients(task: &mut dyn Task, round: u64, at: &[Vec<f64>]) -> Matrix {
     at.iter().enumerate().map(|(node, point)| task.gradient((node, round), point)).collect()
 }
 
-/// Refuses matrices whose rows do not sum to 1: plain averaging would find another optimum.
+/// Validates that the rows of the mixing matrix sum to 1. Otherwise plain averaging would converge to the
+/// wrong optimum.
 pub(crate) fn doubly_stochastic(round: &Round<'_>, number: u64) -> Result<(), RuleError> {
     let even = round.schedule.mixing(number).row_sums().iter().all(|sum| (sum - 1.0).abs() < 1e-9);
     if even { Ok(()) } else { Err(RuleError::NotDoublyStochastic(round.schedule.topology().name())) }

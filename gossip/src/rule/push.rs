@@ -1,4 +1,4 @@
-//! Train, then push shares of numerator and mass: what algorithms over directed graphs do.
+//! Local training followed by push-sum mixing, as in the algorithms for directed graphs.
 
 use super::{
     Local, Matrix, NoKeys, Params, Round, Rule, RuleError, RuleParamError, local::Ends, parse, plus,
@@ -6,31 +6,31 @@ use super::{
 use crate::{kernel::PushSum, machine::Barrier};
 use std::collections::VecDeque;
 
-/// `x ← P (x + y(z) − z)`, `w ← P w`, `z = x/w`: the change is of the model, and is added to the numerator.
-/// Added as `w · change` it would find another optimum.
+/// Stochastic gradient push: `x ← P (x + y(z) − z)`, `w ← P w`, `z = x/w`. The model's change is added to the
+/// numerator unscaled. Adding `w · change` would converge to a different optimum.
 #[derive(Debug, Clone)]
 pub struct Push {
     local: Local,
     state: PushSum<f64>,
     ends: Ends,
-    /// Rounds that shares are under way.
+    /// Number of rounds for which shares are in flight.
     delay: usize,
     under_way: VecDeque<PushSum<f64>>,
 }
 
 impl Push {
-    /// Shares arrive in their round.
+    /// Creates the algorithm with shares that arrive in the round in which they are sent.
     pub fn new(local: Local) -> Self {
         Self::overlapping(local, 0)
     }
 
-    /// Shares arrive `delay` rounds later, and nobody waits for them.
+    /// Creates the algorithm with shares that arrive `delay` rounds late, without nodes waiting for them.
     pub fn overlapping(local: Local, delay: usize) -> Self {
         let state = PushSum::new(Matrix::new());
         Self { local, state, ends: Ends::default(), delay, under_way: VecDeque::new() }
     }
 
-    /// Mass of nodes and links: the number of nodes, always.
+    /// Returns the total mass on nodes and in flight, which always equals the number of nodes.
     pub fn total(&self) -> f64 {
         self.under_way.iter().flat_map(|shares| &shares.w).chain(&self.state.w).sum()
     }

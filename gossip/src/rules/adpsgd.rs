@@ -1,5 +1,7 @@
-//! AD-PSGD: a node takes a gradient, averages with one partner, and applies the gradient to the average; no
-//! two pairs wait for each other. Traffic: d each way in an exchange.
+//! AD-PSGD: a node computes a gradient, averages its model with one partner, and applies the gradient to the
+//! average. Pairs never wait for each other.
+//!
+//! Traffic: d in each direction per exchange.
 
 use crate::{
     machine::Barrier,
@@ -8,7 +10,7 @@ use crate::{
     seed::Stream,
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "adpsgd",
     citation: "Lian et al., ICML 2018, arXiv:1710.06952",
@@ -21,7 +23,8 @@ pub const ROW: Row = Row {
     defaults: || params_of(&NoKeys {}),
 };
 
-/// All nodes; in a round each pair of the graph exchanges, in drawn order of its two ends.
+/// The state of all nodes. In each round, every pair in the graph exchanges once, and a random one of the two
+/// is active.
 #[derive(Debug, Clone)]
 pub struct AdPsgd {
     local: Local,
@@ -29,12 +32,13 @@ pub struct AdPsgd {
 }
 
 impl AdPsgd {
-    /// The rule before the first exchange.
+    /// Creates the algorithm before the first exchange.
     pub fn new(local: Local) -> Self {
         Self { local, x: Matrix::new() }
     }
 
-    /// `active` trains from its snapshot, both become their mean, and `active` adds its change.
+    /// Runs one exchange. `active` trains from its current model, both models are replaced by their mean, and
+    /// `active` adds its change.
     ///
     /// # Panics
     /// If there is no such node.

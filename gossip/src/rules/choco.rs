@@ -1,5 +1,7 @@
-//! CHOCO-SGD: public copies that all neighbours hold move by compressed differences. Traffic: what the
-//! compressor makes of d, to each neighbour. Rule of thumb: γ = min(1, 2ω) for a compressor of quality ω.
+//! CHOCO-SGD: nodes send compressed updates to the public copies of their models that their neighbours hold.
+//! As a rule of thumb, use γ = min(1, 2ω) for a compressor of quality ω.
+//!
+//! Traffic: one compressed vector of d values to each neighbour.
 
 use crate::{
     report::Mode,
@@ -8,7 +10,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "choco-sgd",
     citation: "Koloskova, Stich and Jaggi, ICML 2019, arXiv:1902.00340",
@@ -23,14 +25,14 @@ pub const ROW: Row = Row {
 
 const LOCAL: Local = Local::SGD;
 
-/// Keys under `[algorithm]`, beside those of the local rule.
+/// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Consensus step γ.
+    /// Consensus step size γ, above 0 and at most 1.
     pub gamma: f64,
-    /// How differences are compressed: a compressor of the federated algorithms, e.g. `{ kind = "top-k",
-    /// ratio = 0.1 }`.
+    /// The compressor for updates. It accepts the same settings as in federated runs, such as `{ kind =
+    /// "top-k", ratio = 0.1 }`.
     pub compressor: Value,
 }
 

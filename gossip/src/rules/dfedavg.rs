@@ -1,11 +1,13 @@
-//! DFedAvg: K local steps, then one average with the neighbours. Traffic: d to each neighbour.
+//! DFedAvg: each node takes K local steps and then averages once with its neighbours.
+//!
+//! Traffic: d to each neighbour.
 
 use crate::{
     report::Mode,
     rule::{Average, Local, NoKeys, Row, params_of},
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "dfedavg",
     citation: "Sun, Li and Wang, TPAMI 2022, arXiv:2104.11981",

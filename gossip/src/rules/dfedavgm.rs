@@ -1,12 +1,13 @@
-//! DFedAvgM: DFedAvg with heavy-ball momentum in the local steps, from rest in each round. Traffic: d to each
-//! neighbour.
+//! DFedAvgM: DFedAvg with heavy-ball momentum in the local steps. The momentum is reset in each round.
+//!
+//! Traffic: d to each neighbour.
 
 use crate::{
     report::Mode,
     rule::{Average, Local, NoKeys, Row, params_of},
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "dfedavgm",
     citation: "Sun, Li and Wang, TPAMI 2022, arXiv:2104.11981",

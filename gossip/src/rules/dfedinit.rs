@@ -1,12 +1,14 @@
-//! DFedInit: DFedAvg whose nodes start a little away from their model, opposite to where they ended last
-//! time (FedInit, as in arXiv:2306.05706, over a graph). Traffic: d to each neighbour; state: the last end, d.
+//! DFedInit: DFedAvg with FedInit's relaxed initialisation (arXiv:2306.05706). Each node starts slightly away
+//! from its model, in the direction opposite to its previous training result.
+//!
+//! Traffic: d to each neighbour. State: the previous training result (d).
 
 use crate::{
     report::Mode,
     rule::{Average, Local, NoKeys, Row, params_of},
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "dfedinit",
     citation: "Sun, Shen and Tao, NeurIPS 2023, arXiv:2306.05706",

@@ -1,12 +1,13 @@
-//! DFedSAM: DFedAvg whose local gradients are taken where the loss is worst nearby. Traffic: d to each
-//! neighbour.
+//! DFedSAM: DFedAvg with sharpness-aware minimisation (SAM) in the local steps.
+//!
+//! Traffic: d to each neighbour.
 
 use crate::{
     report::Mode,
     rule::{Average, Local, NoKeys, Row, params_of},
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "dfedsam",
     citation: "Shi et al., ICML 2023, arXiv:2302.04083",

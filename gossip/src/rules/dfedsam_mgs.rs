@@ -1,5 +1,7 @@
-//! DFedSAM-MGS: DFedSAM with several mixing steps a round (multiple gossip). With as many as an exact
-//! schedule has rounds it is FedSAM with everybody. Traffic: Q times d to each neighbour.
+//! DFedSAM-MGS: DFedSAM with Q gossip steps per round. If Q is the period of a finite-time exact schedule, it
+//! equals FedSAM with full participation.
+//!
+//! Traffic: Q · d to each neighbour.
 
 use crate::{
     report::Mode,
@@ -7,7 +9,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "dfedsam-mgs",
     citation: "Shi et al., ICML 2023, arXiv:2302.04083",
@@ -25,11 +27,11 @@ pub const ROW: Row = Row {
 
 const LOCAL: Local = Local { rho: 0.01, ..Local::SGD };
 
-/// Keys under `[algorithm]`, beside those of the local rule.
+/// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Mixing steps a round, Q.
+    /// Number of mixing steps per round Q, from 1 to 1,000.
     pub repeats: u64,
 }
 

@@ -1,11 +1,13 @@
-//! DFedSGPSM: stochastic gradient push with SAM and momentum in the local steps. Traffic: as SGP.
+//! DFedSGPSM: stochastic gradient push (SGP) with SAM and momentum in the local steps.
+//!
+//! Traffic: as for SGP.
 
 use crate::{
     report::Mode,
     rule::{Local, NoKeys, Push, Row, params_of},
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "dfedsgpsm",
     citation: "Li et al. 2023, arXiv:2310.05093",

@@ -1,5 +1,8 @@
-//! D-PSGD: one local step (or K), averaged with the neighbours. Adapt-then-combine mixes what was trained;
-//! combine-while-adapting (`awc`) mixes what was there before, while training. Traffic: d to each neighbour.
+//! D-PSGD: each node takes one or more local steps and averages with its neighbours. Adapt-then-combine
+//! (`atc`) mixes the trained models. Combine-while-adapting (`awc`) mixes the models from before training,
+//! concurrently with training.
+//!
+//! Traffic: d to each neighbour.
 
 use crate::{
     report::Mode,
@@ -7,7 +10,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "dpsgd",
     citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056",
@@ -26,21 +29,21 @@ pub const ROW: Row = Row {
 
 const LOCAL: Local = Local::SGD;
 
-/// Keys under `[algorithm]`, beside those of the local rule.
+/// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// `atc` or `awc`.
+    /// Whether to mix the models after training (`atc`) or before training (`awc`).
     pub form: Form,
 }
 
-/// Models that are mixed.
+/// Which models are mixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Form {
-    /// The models after training.
+    /// Adapt-then-combine: mixes the models after training.
     Atc,
-    /// The models before training, which overlaps.
+    /// Combine-while-adapting: mixes the models from before training, so mixing can overlap with training.
     Awc,
 }
 

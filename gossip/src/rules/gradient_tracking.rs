@@ -1,6 +1,7 @@
-//! Gradient tracking (adapt-then-combine): a second vector follows the mean gradient, so that a constant step
-//! reaches the common optimum whatever the data of the nodes. Traffic: 2d to each neighbour; one gradient a
-//! round.
+//! Gradient tracking (adapt-then-combine): a second vector tracks the mean gradient, so that a constant step
+//! size reaches the global optimum even on non-IID data.
+//!
+//! Traffic: 2d to each neighbour. Each round computes one gradient.
 
 use crate::{
     kernel::mix,
@@ -12,7 +13,7 @@ use crate::{
     },
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "gradient-tracking",
     citation: "Nedić, Olshevsky and Shi, SIAM J. Optim. 2017, arXiv:1607.03218",
@@ -25,11 +26,11 @@ pub const ROW: Row = Row {
     defaults: || params_of(&NoKeys {}),
 };
 
-/// `x⁺ = W (x − η y)`, `y⁺ = W y + g(x⁺) − g(x)`; `Σ y = Σ g` always.
+/// The update `x⁺ = W (x − η y)`, `y⁺ = W y + g(x⁺) − g(x)`. `Σ y = Σ g` always holds.
 #[derive(Debug, Clone, Default)]
 pub struct Tracking {
     x: Matrix,
-    /// `y` and the gradients at `x`, from the first round on.
+    /// `y` and the gradients at `x`. `None` before the first round.
     tracked: Option<(Matrix, Matrix)>,
 }
 

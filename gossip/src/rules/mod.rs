@@ -1,4 +1,6 @@
 //! The decentralised algorithms, one per file. To add one, declare its module here and add it to [`RULES`].
+//!
+//! Each file's header gives traffic per round in multiples of d, the number of model parameters.
 
 pub mod adpsgd;
 pub mod choco;

@@ -1,5 +1,7 @@
-//! OSGP: stochastic gradient push whose shares may be under way while the next rounds are trained.
-//! Traffic: as SGP.
+//! OSGP (overlap SGP): stochastic gradient push in which nodes train later rounds while shares are still in
+//! flight.
+//!
+//! Traffic: as for SGP.
 
 use crate::{
     report::Mode,
@@ -7,7 +9,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "osgp",
     citation: "Assran et al., ICML 2019, arXiv:1811.10792",
@@ -25,11 +27,11 @@ pub const ROW: Row = Row {
 
 const LOCAL: Local = Local::SGD;
 
-/// Keys under `[algorithm]`, beside those of the local rule.
+/// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Rounds that a node may run ahead of the shares that it waits for.
+    /// Maximum number of rounds that a node may run ahead of missing shares, from 1 to 1,000.
     pub tau: usize,
 }
 

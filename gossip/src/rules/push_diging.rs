@@ -1,5 +1,6 @@
-//! Push-DIGing: gradient tracking over directed graphs, by push-sum. Traffic: 2d and the mass to each
-//! receiver; one gradient a round.
+//! Push-DIGing: gradient tracking on directed graphs, using push-sum.
+//!
+//! Traffic: 2d and the mass to each receiver. Each round computes one gradient.
 
 use crate::{
     kernel::{PushSum, mix},
@@ -8,7 +9,7 @@ use crate::{
     rule::{Local, Matrix, NoKeys, Round, Row, Rule, RuleError, gradients, params_of, parse, plus},
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "push-diging",
     citation: "Nedić, Olshevsky and Shi, SIAM J. Optim. 2017, arXiv:1607.03218",
@@ -21,11 +22,12 @@ pub const ROW: Row = Row {
     defaults: || params_of(&NoKeys {}),
 };
 
-/// `u⁺ = P (u − η y)`, `v⁺ = P v`, `x = u/v`, `y⁺ = P y + g(x⁺) − g(x)`; `Σ v = n` and `Σ y = Σ g` always.
+/// The update `u⁺ = P (u − η y)`, `v⁺ = P v`, `x = u/v`, `y⁺ = P y + g(x⁺) − g(x)`. `Σ v = n` and `Σ y = Σ g`
+/// always hold.
 #[derive(Debug, Clone, Default)]
 pub struct PushDiging {
     u: Option<PushSum<f64>>,
-    /// `y` and the gradients at `x`, from the first round on.
+    /// `y` and the gradients at `x`. `None` before the first round.
     tracked: Option<(Matrix, Matrix)>,
 }
 

@@ -1,5 +1,7 @@
-//! Quantised DFedAvgM in its public-copy form: CHOCO with K momentum steps. The literal rule, `x ← x + W Q(y − x)`,
-//! never contracts disagreement and is not here. Traffic: b bits for each of d, to each neighbour.
+//! Quantised DFedAvgM, implemented with public copies as CHOCO-SGD with K momentum steps. The literal update
+//! `x ← x + W Q(y − x)` is not implemented, because it never reduces disagreement.
+//!
+//! Traffic: d values of b bits to each neighbour.
 
 use crate::{
     report::Mode,
@@ -8,7 +10,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "qdfedavgm",
     citation: "Sun, Li and Wang, TPAMI 2022, arXiv:2104.11981",
@@ -23,14 +25,14 @@ pub const ROW: Row = Row {
 
 const LOCAL: Local = Local { momentum: 0.9, ..Local::SGD };
 
-/// Keys under `[algorithm]`, beside those of the local rule.
+/// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Consensus step γ.
+    /// Consensus step size γ, above 0 and at most 1.
     pub gamma: f64,
-    /// How differences are compressed: a compressor of the federated algorithms, e.g. `{ kind = "top-k",
-    /// ratio = 0.1 }`.
+    /// The compressor for updates. It accepts the same settings as in federated runs, such as `{ kind =
+    /// "top-k", ratio = 0.1 }`.
     pub compressor: Value,
 }
 

@@ -1,6 +1,7 @@
-//! Quasi-global momentum: the momentum follows what a node's model did over the whole round, mixing
-//! included, instead of its own gradients, so that skewed data do not drive the nodes apart. Traffic: d to
-//! each neighbour; state: d.
+//! Quasi-global momentum: the momentum follows a model's change over the whole round, including mixing,
+//! instead of the node's own gradients. This keeps non-IID data from driving the nodes apart.
+//!
+//! Traffic: d to each neighbour. State: the momentum (d).
 
 use crate::{
     kernel::mix,
@@ -10,7 +11,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "qg-dsgdm",
     citation: "Lin et al., ICML 2021, arXiv:2102.04761",
@@ -26,11 +27,11 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[algorithm]`, beside those of the local rule.
+/// The algorithm's hyperparameters, set under `[algorithm]` together with the local training settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Momentum θ.
+    /// Quasi-global momentum coefficient θ, at least 0 and below 1.
     pub theta: f64,
 }
 
@@ -40,7 +41,7 @@ impl Default for Config {
     }
 }
 
-/// `y = x − η (g + θ m)` for each local step, `x⁺ = W y`, `m⁺ = θ m + (1 − θ) (x − x⁺)/η`.
+/// The update `y = x − η (g + θ m)` in each local step, then `x⁺ = W y` and `m⁺ = θ m + (1 − θ) (x − x⁺)/η`.
 #[derive(Debug, Clone)]
 pub struct QuasiGlobal {
     local: Local,

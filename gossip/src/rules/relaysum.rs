@@ -1,6 +1,7 @@
-//! RelaySGD: over a tree, nodes relay sums of models instead of averages, so that each model reaches each
-//! node with exactly the weight 1/n, as many rounds later as there are hops. Traffic: d and a count to each
-//! neighbour.
+//! RelaySGD: nodes in a tree relay sums of models instead of averages. Each model reaches each node with
+//! weight exactly 1/n, delayed by one round per hop.
+//!
+//! Traffic: d and a count to each neighbour.
 
 use crate::{
     kernel::RelaySum,
@@ -9,7 +10,7 @@ use crate::{
     rule::{Local, Matrix, NoKeys, Round, Row, Rule, RuleError, params_of, parse},
 };
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const ROW: Row = Row {
     name: "relaysgd",
     citation: "Vogels et al., NeurIPS 2021, arXiv:2110.04175",
@@ -22,7 +23,7 @@ pub const ROW: Row = Row {
     defaults: || params_of(&NoKeys {}),
 };
 
-/// `x ← (y (n − Σ counts) + Σ messages)/n`, with `y` the end of the local steps.
+/// The update `x ← (y (n − Σ counts) + Σ messages)/n`, where `y` is the result of local training.
 #[derive(Debug)]
 pub struct Relay {
     local: Local,
@@ -39,7 +40,7 @@ impl Rule for Relay {
         let length = self.x.first().map_or(0, Vec::len);
         let relay = match &mut self.under_way {
             Some(relay) => relay,
-            // The tree stays: what is under way belongs to its edges.
+            // The tree is fixed at round 0, because messages in flight are tied to its edges.
             none => none.insert(RelaySum::new(round.schedule.mixing(0).graph(), length)?),
         };
         let train =

@@ -1,11 +1,16 @@
-//! The Base-(k+1) graph: a short schedule of sparse undirected graphs, at most k neighbours each, after
-//! which every node holds the exact mean, for any number of nodes.
+//! The Base-(k+1) graph: a short schedule of undirected graphs with at most k neighbours per node, after
+//! which every node holds the exact mean. It works for any number of nodes.
 //!
-//! Built from three pieces. `H(m)`, for m whose prime factors are at most k + 1: cliques along each
-//! digit of the node's id in a mixed radix. The simple base graph, for any n: split the nodes by the
-//! digits of n in base k + 1, average within each part, let the larger parts give to the smaller ones in
-//! turn, average within the parts again. The base graph: take out the smooth part of n where that is
-//! not longer.
+//! The construction has three levels:
+//!
+//! * `H(m)`, for m whose prime factors are at most k + 1, forms cliques along each digit of the node ids in a
+//!   mixed radix.
+//! * The simple base graph, for any n, splits the nodes into parts by the digits of n in base k + 1. It
+//!   averages
+//!   within each part, lets each larger part exchange with the smaller parts in turn, and averages within the
+//!   parts again.
+//! * The base graph first factors out the largest divisor of n that suits `H`, unless that lengthens the
+//!   schedule.
 
 use crate::{
     ParamError, Row, Share, Topology, View,
@@ -16,7 +21,7 @@ use std::ops::Range;
 
 const NAME: &str = "base-graph";
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: NAME,
     citation: "Takezawa et al., NeurIPS 2023, arXiv:2305.11420",
@@ -31,11 +36,11 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Largest number of neighbours in a round, k. Default 1: pairs.
+    /// Maximum number of neighbours per round, k. At least 1. Default: 1, which forms pairs.
     pub degree: usize,
 }
 
@@ -89,7 +94,7 @@ impl Topology for BaseGraph {
     }
 }
 
-/// Undirected edges with their weights; what is left of 1 stays with the node.
+/// The weighted undirected edges of one round. Each node keeps the remaining weight.
 type Round = Vec<(usize, usize, f64)>;
 
 fn round(view: &View, k: usize) -> Round {
@@ -104,7 +109,7 @@ fn clique(nodes: &[usize]) -> Round {
     pairs.map(|(a, b)| (a, b, weight)).collect()
 }
 
-/// Factors of `m` between 2 and k + 1, the smallest first; `None` when some prime factor is larger.
+/// Factorises `m` into factors from 2 to k + 1, smallest first. Returns `None` if a prime factor is larger.
 fn factors(mut m: usize, k: usize) -> Option<Vec<usize>> {
     let mut found = Vec::new();
     for factor in (2..=m.min(k.saturating_add(1))).rev() {
@@ -117,7 +122,7 @@ fn factors(mut m: usize, k: usize) -> Option<Vec<usize>> {
     (m == 1).then_some(found)
 }
 
-/// The largest divisor of `n` without a prime factor above k + 1.
+/// Returns the largest divisor of `n` that has no prime factor above k + 1.
 fn smooth_part(n: usize, k: usize) -> usize {
     let mut rest = n;
     for factor in 2..=n.min(k.saturating_add(1)) {
@@ -128,7 +133,7 @@ fn smooth_part(n: usize, k: usize) -> usize {
     n / rest
 }
 
-/// `H(m, k)` over `nodes`, whose number has the factors given; a single idle round for one node.
+/// Returns `H(m, k)` on `nodes`, whose count has the given factors. A single node gets one idle round.
 fn hypercubes(nodes: &[usize], factors: &[usize]) -> Vec<Round> {
     if factors.is_empty() {
         return vec![Vec::new()];
@@ -145,21 +150,23 @@ fn hypercubes(nodes: &[usize], factors: &[usize]) -> Vec<Round> {
     rounds
 }
 
-/// One digit of n in base k + 1: `blocks` blocks of `size` nodes, a power of k + 1.
+/// The nodes for one digit of n in base k + 1. They form blocks of `size` nodes, where `size` is a power of
+/// k + 1.
 struct Digit {
     nodes: Vec<usize>,
     size: usize,
-    /// `H` over the whole part, and over all its blocks at once.
+    /// `whole` is `H` on the whole part, and `blocks` is `H` on all its blocks in parallel.
     whole: Vec<Round>,
     blocks: Vec<Round>,
-    /// Rounds of `blocks` (or of `whole`, for a part below k + 1) done after the giving.
+    /// Number of rounds of `blocks` (or of `whole`, for a part with at most k nodes) completed since this
+    /// part's exchange.
     done: usize,
 }
 
 impl Digit {
     fn new(range: Range<usize>, size: usize, k: usize) -> Self {
         let nodes: Vec<usize> = range.collect();
-        // A digit times a power of k + 1, and such a power: both have small factors.
+        // Both sizes factorise: one is a power of k + 1, and the other is a digit times that power.
         let whole = hypercubes(&nodes, &factors(nodes.len(), k).unwrap_or_default());
         let inner = factors(size, k).unwrap_or_default();
         let each: Vec<Vec<Round>> = nodes.chunks(size).map(|block| hypercubes(block, &inner)).collect();
@@ -190,7 +197,7 @@ fn parts(n: usize, k: usize) -> Vec<Digit> {
     parts
 }
 
-/// The simple base graph `S(n, k)`.
+/// Returns the simple base graph `S(n, k)`.
 fn simple(n: usize, k: usize) -> Vec<Round> {
     if let Some(factors) = factors(n, k) {
         return hypercubes(&(0..n).collect::<Vec<_>>(), &factors);
@@ -209,7 +216,8 @@ fn simple(n: usize, k: usize) -> Vec<Round> {
     rounds
 }
 
-/// A round in which part `giver` gives to all smaller parts, and the parts before it average within.
+/// Returns a round in which part `giver` exchanges with all smaller parts while the earlier parts average
+/// internally.
 fn giving(parts: &mut [Digit], giver: usize, k: usize) -> Round {
     let mut round = Vec::new();
     let last = parts.len() - 1;
@@ -230,7 +238,7 @@ fn giving(parts: &mut [Digit], giver: usize, k: usize) -> Round {
     round
 }
 
-/// The base graph `B(n, k)`.
+/// Returns the base graph `B(n, k)`.
 fn base(n: usize, k: usize) -> Vec<Round> {
     if n < 2 {
         return vec![Vec::new(); n];
@@ -273,7 +281,8 @@ mod tests {
 
     #[test]
     fn five_nodes_in_pairs_give_the_published_schedule() {
-        // V_1 = {0, 1, 2, 3}, V_2 = {4}: two rounds within V_1, one in which 3 gives 4/5 to 4, two within.
+        // With V_1 = {0, 1, 2, 3} and V_2 = {4}: two rounds within V_1, an edge of weight 4/5 from 3 to 4,
+        // and two more rounds within V_1.
         let rounds = base(5, 1);
         assert_eq!(rounds.len(), 5);
         assert_eq!(rounds[2], [(3, 4, 0.8)]);

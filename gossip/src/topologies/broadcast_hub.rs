@@ -1,11 +1,11 @@
-//! The broadcast hub, for tests: the edges of a star with push weights, so that mass gathers at the
-//! hub. Node 0 keeps and sends 1/n each, a leaf half to itself and half to the hub.
+//! The broadcast hub, a test topology: a star with push weights, so that mass gathers at the hub. Node 0
+//! keeps 1/n and sends 1/n to each leaf. A leaf keeps half and sends half to the hub.
 //!
-//! Known imbalance: `π = n/(3n − 2)` at the hub and `2/(3n − 2)` at a leaf, λ = ½ for n ≥ 3.
+//! Its imbalance is known: `π = n/(3n − 2)` at the hub and `2/(3n − 2)` at a leaf, with λ = ½ for n ≥ 3.
 
 use crate::{Row, Topology, View, topology::Plain};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     citation: "Nedić, Olshevsky and Rabbat, Proc. IEEE 2018, arXiv:1709.08765 (push-sum imbalance)",
     ..Row::plain::<BroadcastHub>()

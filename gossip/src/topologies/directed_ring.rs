@@ -1,14 +1,14 @@
-//! The directed ring: each node sends to its successor, half of its mass.
+//! The directed ring: each node sends half of its mass to its successor.
 //!
-//! The smallest strongly connected graph: one message per node and round. The disagreement shrinks
-//! by `cos(π/n)` a round.
+//! It is the sparsest strongly connected graph, with one message per node per round. Disagreement shrinks by
+//! a factor of `cos(π/n)` per round.
 
 use crate::{
     Row, Topology, View,
     topology::{Plain, circulant},
 };
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     citation: "Nedić and Olshevsky, IEEE TAC 2015, arXiv:1303.2289 (push-sum over directed graphs)",
     ..Row::plain::<DirectedRing>()

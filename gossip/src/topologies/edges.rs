@@ -1,5 +1,5 @@
-//! A graph from a list of edges, with weights by the degrees, as given, or balanced by Sinkhorn's
-//! iteration so that plain averaging is unbiased.
+//! A graph given as a list of edges. Weights are derived from the degrees, given explicitly, or balanced by
+//! Sinkhorn's iteration so that plain averaging is unbiased.
 
 use crate::{
     ParamError, Row, Share, SizeError, Topology, View,
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 const NAME: &str = "edges";
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: NAME,
     citation: "Sinkhorn and Knopp, Pacific J. Math. 1967, 21(2) (balanced weights)",
@@ -21,15 +21,16 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// `[sender, receiver]` or `[sender, receiver, weight]`. Default: none, the graph of a single node.
+    /// The edges, each as `[sender, receiver]` or `[sender, receiver, weight]`. Default: no edges, which is
+    /// the graph of a single node.
     pub edges: Vec<Edge>,
-    /// Whether an edge goes one way only. Default true; when false, each edge stands for both.
+    /// Whether edges are one-way. If false, each edge also connects in reverse. Default: true.
     pub directed: bool,
-    /// Source of the weights. Default `degree`.
+    /// How edge weights are determined: `degree` (default), `given` or `sinkhorn`.
     pub weights: Origin,
 }
 
@@ -45,24 +46,24 @@ impl Default for Config {
 pub enum Edge {
     /// Sender and receiver.
     Plain(usize, usize),
-    /// Sender, receiver and the sender's share for the receiver.
+    /// Sender, receiver and the fraction that the sender gives to the receiver.
     Weighted(usize, usize, f64),
 }
 
-/// Source of the edges' weights.
+/// How edge weights are determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Origin {
-    /// From the degrees, as for any other topology ([`crate::Weights`]).
+    /// Derives the weights from the node degrees, as other topologies do.
     Degree,
-    /// The third element of each edge; the sender keeps the rest of 1.
+    /// Uses the third element of each edge. The sender keeps the remaining weight.
     Given,
-    /// Doubly stochastic with these edges and self-loops: the uniform weights, scaled by rows and
-    /// columns until both sum to 1. There are such weights when the graph is strongly connected.
+    /// Scales uniform weights on the edges and self-loops until all rows and columns sum to 1. This is always
+    /// possible on a strongly connected graph.
     Sinkhorn,
 }
 
-/// Largest node id: what fits into memory as a graph, and a guard against a slip of the pen.
+/// Largest allowed node id. It bounds the graph's memory and catches typing errors.
 const MAX_NODE: usize = 65_535;
 
 #[derive(Debug)]
@@ -123,7 +124,7 @@ impl Topology for Edges {
         if view.nodes == self.graph.len() {
             return Ok(());
         }
-        let expected = format!("{}, as the edges name them", self.graph.len());
+        let expected = format!("{}, the number of nodes in `edges`", self.graph.len());
         Err(SizeError { topology: NAME, nodes: view.nodes, expected })
     }
 
@@ -141,7 +142,7 @@ fn sorted(columns: &mut [Vec<Share>]) -> Result<(), String> {
     for (from, column) in columns.iter_mut().enumerate() {
         column.sort_by_key(|share| share.to);
         if let Some(pair) = column.windows(2).find(|pair| pair[0].to == pair[1].to) {
-            return Err(format!("edges: {from} → {} is there twice", pair[0].to));
+            return Err(format!("edges: {from} → {} is listed twice", pair[0].to));
         }
     }
     Ok(())
@@ -151,7 +152,7 @@ fn with_rest(mut columns: Vec<Vec<Share>>) -> Result<Vec<Vec<Share>>, String> {
     for (from, column) in columns.iter_mut().enumerate() {
         let sent: f64 = column.iter().map(|share| share.weight).sum();
         if sent > 1.0 + 1e-12 {
-            return Err(format!("edges: node {from} sends {sent}, expected at most 1 in all"));
+            return Err(format!("edges: node {from} sends {sent}, expected at most 1 in total"));
         }
         insert_own(from, column, (1.0 - sent).max(0.0));
     }
@@ -163,11 +164,11 @@ fn insert_own(node: usize, column: &mut Vec<Share>, weight: f64) {
     column.insert(at, Share { to: node, weight });
 }
 
-/// Iterations of Sinkhorn's scaling, which converges linearly, before the graph counts as too lopsided.
+/// Iteration limit for Sinkhorn scaling, which converges linearly. A graph that needs more is rejected.
 const ITERATIONS: usize = 200_000;
 
-/// `D_r A D_c` with `A` the edges and the self-loops; for undirected graphs `D_r = D_c`, so that the
-/// result is symmetric to the last bit.
+/// Returns the doubly stochastic matrix `D_r A D_c`, where `A` has the edges and self-loops. For undirected
+/// graphs `D_r = D_c`, so the result is exactly symmetric.
 fn balanced(mut columns: Vec<Vec<Share>>, directed: bool) -> Result<Vec<Vec<Share>>, String> {
     let nodes = columns.len();
     columns.iter_mut().enumerate().for_each(|(from, column)| insert_own(from, column, 1.0));

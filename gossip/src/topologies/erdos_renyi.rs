@@ -1,5 +1,5 @@
-//! The Erdős–Rényi graph: each pair of nodes is joined with the same probability, once for the whole
-//! run. Drawn anew until it is connected.
+//! The Erdős–Rényi graph: each pair of nodes is connected with the same probability. The graph is resampled
+//! until it is connected, and then stays fixed for the run.
 
 use crate::{
     ParamError, Row, SizeError, Topology, View,
@@ -10,10 +10,10 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 const NAME: &str = "erdos-renyi";
-/// Draws before the probability counts as too low.
+/// Number of sampling attempts before the probability is rejected as too low.
 const DRAWS: u64 = 200;
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: NAME,
     citation: "Erdős and Rényi, Publicationes Mathematicae 1959, 6; Gilbert, Ann. Math. Stat. 1959, 30(4)",
@@ -28,11 +28,12 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Probability of an edge. By default `2 ln n / n`, at which the graph is nearly always connected.
+    /// Probability of each edge, above 0 and at most 1. Default: `2 ln n / n`, at which the graph is almost
+    /// always connected.
     pub probability: Option<f64>,
 }
 
@@ -105,7 +106,7 @@ mod tests {
             graph.iter().map(Vec::len).sum::<usize>() / 2
         };
         let mean = (0..100).map(edges).sum::<usize>() as f64 / 100.0;
-        // 276 pairs; the standard deviation of the mean is 0.76.
+        // There are 276 pairs, and the standard deviation of the mean edge count is 0.76.
         assert!((mean - 82.8).abs() < 4.0, "{mean}");
     }
 

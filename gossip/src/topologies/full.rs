@@ -1,13 +1,13 @@
-//! The full graph: everyone talks to everyone, so that one round gives the exact mean.
+//! The complete graph: every node is connected to every other, so one round gives the exact mean.
 //!
-//! The yardstick for the other topologies, and the dearest: n − 1 messages per node and round.
+//! It is the baseline for other topologies and the most expensive, with n − 1 messages per node per round.
 
 use crate::{
     Row, Topology, View,
     topology::{Plain, circulant},
 };
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row =
     Row { citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056 (W = 11ᵀ/n)", ..Row::plain::<Full>() };
 

@@ -1,5 +1,5 @@
-//! The grid: rows and columns without wrap, up to four neighbours each. A prime number of nodes gives
-//! a path.
+//! The two-dimensional grid without wrap-around, with up to four neighbours per node. A prime number of nodes
+//! gives a path.
 
 use crate::{
     Row, SizeError, Topology, View,
@@ -7,7 +7,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: "grid",
     citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363 (compared there)",
@@ -18,11 +18,11 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Rows, a divisor of the number of nodes; by default the most square division.
+    /// Number of rows, which must divide the number of nodes. Default: the layout closest to a square.
     pub rows: Option<usize>,
 }
 

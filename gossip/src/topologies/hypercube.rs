@@ -1,13 +1,15 @@
-//! The hypercube: each node talks to those whose id differs in one bit. Powers of two only.
+//! The hypercube: each node is connected to the nodes whose ids differ in one bit. It requires `n = 2^D`
+//! nodes.
 //!
-//! log₂ n messages per node; the disagreement shrinks by `(D − 1)/(D + 1)` a round, `n = 2^D`.
+//! Each node sends log₂ n messages per round. Disagreement shrinks by a factor of `(D − 1)/(D + 1)` per
+//! round.
 
 use crate::{
     Row, SizeError, Topology, View,
     topology::{Plain, log2_ceil, power_of_two, tidy},
 };
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     citation: "Cybenko, J. Parallel Distrib. Comput. 1989, 7(2) (diffusion on hypercubes)",
     ..Row::plain::<Hypercube>()

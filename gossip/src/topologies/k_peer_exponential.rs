@@ -1,7 +1,7 @@
-//! The k-peer exponential graph: in round t each node sends to those `j·(k + 1)^(t mod τ)` ahead,
-//! `j = 1..=k`, `τ = ⌈log_{k+1} n⌉`, with weights `1/(k + 1)`.
+//! The k-peer exponential graph: in round t, each node sends to the nodes `j·(k + 1)^(t mod τ)` positions
+//! ahead, for `j = 1..=k` and `τ = ⌈log_{k+1} n⌉`. Every weight is `1/(k + 1)`.
 //!
-//! When n is a power of k + 1, τ consecutive rounds give the exact mean; `peers = 1` is the one-peer
+//! If n is a power of k + 1, τ consecutive rounds give the exact mean. `peers = 1` gives the one-peer
 //! exponential graph.
 
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: "k-peer-exponential",
     citation: "Assran et al., ICML 2019, arXiv:1811.10792; Ying et al., NeurIPS 2021, arXiv:2110.13363",
@@ -25,11 +25,11 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Receivers of each node in a round, k. Default 2.
+    /// Number of receivers per node in each round, k. At least 1. Default: 2.
     pub peers: usize,
 }
 
@@ -43,7 +43,7 @@ impl Default for Config {
 struct KPeerExponential(Config);
 
 impl KPeerExponential {
-    /// `(k + 1)^0, (k + 1)^1, …` below `nodes`, at least one.
+    /// Returns the powers of k + 1 below `nodes`. The result always includes 1.
     fn strides(&self, nodes: usize) -> Vec<usize> {
         let next = |stride: &usize| stride.checked_mul(self.0.peers.saturating_add(1));
         let strides = std::iter::successors(Some(1_usize), next);
@@ -67,7 +67,7 @@ impl Topology for KPeerExponential {
     fn out_neighbours(&self, node: usize, view: &View) -> Vec<usize> {
         let strides = self.strides(view.nodes);
         let stride = strides[(view.round % strides.len() as u64) as usize];
-        // More than n − 1 hops only repeat themselves.
+        // Beyond n − 1 receivers, the offsets only repeat.
         let hops = (1..=self.0.peers.min(view.nodes)).map(|j| (j * stride) % view.nodes.max(1));
         circulant(node, view.nodes, hops)
     }

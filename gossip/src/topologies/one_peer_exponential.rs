@@ -1,15 +1,16 @@
-//! The one-peer exponential graph: in round t each node sends to the node `2^(t mod τ)` ahead,
-//! `τ = ⌈log₂ n⌉`, half of its mass.
+//! The one-peer exponential graph: in round t, each node sends half of its mass to the node `2^(t mod τ)`
+//! positions ahead, where `τ = ⌈log₂ n⌉`.
 //!
-//! One message per node and round, as a directed ring, but when n is a power of two the product of
-//! τ consecutive rounds is the exact mean. For other n it only contracts (n = 6: by 0.6 a round).
+//! Like a directed ring, it needs one message per node per round. If n is a power of two, τ consecutive
+//! rounds give the exact mean. For other n, disagreement only shrinks (by a factor of 0.6 per round for n =
+//! 6).
 
 use crate::{
     Row, Topology, View,
     topology::{Plain, circulant, log2_ceil},
 };
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363; Assran et al., ICML 2019, arXiv:1811.10792",
     ..Row::plain::<OnePeerExponential>()

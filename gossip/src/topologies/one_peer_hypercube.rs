@@ -1,12 +1,14 @@
-//! The one-peer hypercube: in round t, pairs of nodes whose ids differ in bit `t mod D` average.
-//! Powers of two only, `n = 2^D`: D rounds give the exact mean, undirected, one message each.
+//! The one-peer hypercube: in round t, each pair of nodes whose ids differ in bit `t mod D` averages.
+//!
+//! It is undirected and requires `n = 2^D` nodes. Each node sends one message per round, and D rounds give
+//! the exact mean.
 
 use crate::{
     Row, SizeError, Topology, View,
     topology::{Plain, log2_ceil, power_of_two},
 };
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     citation: "Cybenko, J. Parallel Distrib. Comput. 1989, 7(2) (dimension exchange)",
     ..Row::plain::<OnePeerHypercube>()

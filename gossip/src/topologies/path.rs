@@ -1,10 +1,10 @@
-//! The path: a ring that is cut open; each node talks to the one before and the one after.
+//! The path: nodes form a line, and each is connected to its predecessor and its successor.
 //!
-//! With Metropolis weights the disagreement shrinks by `1/3 + (2/3) cos(π/n)` a round (n ≥ 3).
+//! With Metropolis weights, disagreement shrinks by a factor of `1/3 + (2/3) cos(π/n)` per round (n ≥ 3).
 
 use crate::{Row, Topology, View, topology::Plain};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row =
     Row { citation: "Xiao and Boyd, Systems & Control Letters 2004, 53(1)", ..Row::plain::<Path>() };
 

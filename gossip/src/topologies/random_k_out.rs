@@ -1,9 +1,8 @@
-//! Random k-out: each node sends to k others drawn at random, and to its successor on a ring.
+//! The random k-out graph: each node sends to k random nodes and to its successor on a ring.
 //!
-//! Without the ring small k leaves the graph disconnected more often than not (n = 16, k = 2: strongly
-//! connected in 12 % of the draws); with it, it is strongly connected by construction. `redraw` draws
-//! new receivers each round: fast, but single nodes may run low on mass, which is what the starvation
-//! guard is for.
+//! The ring guarantees strong connectivity. Without it, a small k usually gives a disconnected graph (for n =
+//! 16 and k = 2, only 12 % of samples are strongly connected). `redraw` samples new receivers in each round.
+//! That mixes quickly, but individual nodes can run low on mass, which the starvation guard limits.
 
 use crate::{
     ParamError, Row, SizeError, Topology, View,
@@ -14,10 +13,10 @@ use crate::{
 use serde::{Deserialize, Serialize};
 
 const NAME: &str = "random-k-out";
-/// Draws before k counts as too low.
+/// Number of sampling attempts before k is rejected as too low.
 const DRAWS: u64 = 200;
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: NAME,
     citation: "Fenner and Frieze, Combinatorica 1982, 2(4); Kempe, Dobra and Gehrke, FOCS 2003 (redrawn)",
@@ -32,15 +31,15 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Receivers drawn for each node, k. Default 2.
+    /// Number of random receivers per node, k. At least 1. Default: 2.
     pub degree: usize,
-    /// Send to the successor on a directed ring as well. Default true.
+    /// Whether each node also sends to its successor on a directed ring. Default: true.
     pub ring: bool,
-    /// Draw new receivers in each round, instead of once. Default false.
+    /// Whether to sample new receivers in each round instead of once. Default: false.
     pub redraw: bool,
 }
 
@@ -66,7 +65,7 @@ impl RandomKOut {
         (0..view.nodes).map(receivers).collect()
     }
 
-    /// Only a graph that stays and has no ring has to be connected by luck.
+    /// Samples the graph. A fixed graph without a ring is resampled until it is strongly connected.
     fn lucky(&self, view: &View) -> Option<Vec<Vec<usize>>> {
         if self.0.ring || self.0.redraw {
             return Some(self.draw(view, 0));

@@ -1,7 +1,7 @@
-//! Random pairs: in each round one pair of nodes, drawn evenly, averages; with `matching`, all nodes
-//! are paired at random (one stays alone when their number is odd).
+//! Random pairs: in each round, one uniformly chosen pair of nodes averages. With `matching`, all nodes are
+//! paired at random, and one is left out if their number is odd.
 //!
-//! The matrix of a single exchange contracts in expectation by `λ₂(E WᵀW) = 1 − 1/(n − 1)`.
+//! A single exchange contracts disagreement in expectation by `λ₂(E WᵀW) = 1 − 1/(n − 1)`.
 
 use crate::{
     Row, Topology, View,
@@ -10,7 +10,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: "random-pair",
     citation: "Boyd, Ghosh, Prabhakar and Shah, IEEE Trans. Inf. Theory 2006, 52(6); Lian et al., ICML 2018, arXiv:1710.06952",
@@ -21,11 +21,11 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Pair all nodes in each round, instead of two. Default false.
+    /// Whether to pair all nodes in each round instead of only two. Default: false.
     pub matching: bool,
 }
 

@@ -1,12 +1,12 @@
-//! The reset chain, for tests: node i sends to i + 1 and back to 0, node 0 only to 1.
+//! The reset chain, a test topology: node i sends to i + 1 and to 0, and node 0 sends only to 1.
 //!
-//! Strongly connected with a wide spectral gap, and yet exponentially unbalanced: the last nodes hold
-//! `n·2^−(n−2) / (2.5 − 2^−(n−1))` of their fair share. The graph on which push-sum training needs the
-//! starvation guard.
+//! It is strongly connected with a large spectral gap, but exponentially unbalanced: the last nodes hold
+//! `n·2^−(n−2) / (2.5 − 2^−(n−1))` of a uniform share. Push-sum training on this graph needs the starvation
+//! guard.
 
 use crate::{Row, Topology, View, topology::Plain};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     citation: "Nedić and Olshevsky, IEEE TAC 2015, arXiv:1303.2289 (imbalance exponential in n)",
     ..Row::plain::<ResetChain>()

@@ -1,14 +1,14 @@
-//! The ring: each node talks to its two neighbours.
+//! The ring: each node is connected to its two neighbours.
 //!
-//! The cheapest connected graph and the slowest: with Metropolis weights the disagreement shrinks
-//! per round by `1/3 + (2/3) cos(2π/n)` (n ≥ 5), about `1 − 4π²/(3n²)`.
+//! It is cheap but mixes slowly. With Metropolis weights, disagreement shrinks by a factor of `1/3 + (2/3)
+//! cos(2π/n)` per round (n ≥ 5), or about `1 − 4π²/(3n²)`.
 
 use crate::{
     Row, Topology, View,
     topology::{Plain, circulant},
 };
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row { citation: "Lian et al., NeurIPS 2017, arXiv:1705.09056", ..Row::plain::<Ring>() };
 
 #[derive(Debug, Default)]

@@ -1,11 +1,11 @@
-//! The star: node 0 talks to everyone, the others only to it.
+//! The star: node 0 is connected to every other node, and there are no other edges.
 //!
-//! With Metropolis weights the disagreement shrinks by `1 − 1/n` a round. All traffic passes one node
-//! and the graph dies with it.
+//! With Metropolis weights, disagreement shrinks by a factor of `1 − 1/n` per round. All traffic passes
+//! through node 0, which is a single point of failure.
 
 use crate::{Row, Topology, View, topology::Plain};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row =
     Row { citation: "Xiao and Boyd, Systems & Control Letters 2004, 53(1)", ..Row::plain::<Star>() };
 

@@ -1,13 +1,14 @@
-//! The static exponential graph: each node sends to those 1, 2, 4, … ahead, `τ = ⌈log₂ n⌉` of them.
+//! The static exponential graph: each node sends to the `τ = ⌈log₂ n⌉` nodes that are 1, 2, 4, … positions
+//! ahead.
 //!
-//! The disagreement shrinks by `1 − 2/(1 + τ)` a round for even n, faster for odd n.
+//! Disagreement shrinks by a factor of `1 − 2/(1 + τ)` per round for even n, and faster for odd n.
 
 use crate::{
     Row, Topology, View,
     topology::{Plain, circulant, log2_ceil},
 };
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row =
     Row { citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363", ..Row::plain::<StaticExponential>() };
 

@@ -1,7 +1,8 @@
-//! The torus: a grid whose rows and columns are closed, four neighbours each. A prime number of nodes
-//! gives a ring.
+//! The torus: a grid whose rows and columns wrap around, with four neighbours per node. A prime number of
+//! nodes gives a ring.
 //!
-//! With a and b both at least 3 the disagreement shrinks by `(3 + 2 cos(2π/max(a, b)))/5` a round.
+//! On an a × b torus with both sides at least 3, disagreement shrinks by a factor of `(3 + 2 cos(2π/max(a,
+//! b)))/5` per round.
 
 use crate::{
     Row, SizeError, Topology, View,
@@ -9,7 +10,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this topology.
 pub const ROW: Row = Row {
     name: "torus",
     citation: "Ying et al., NeurIPS 2021, arXiv:2110.13363 (compared there)",
@@ -20,11 +21,11 @@ pub const ROW: Row = Row {
     defaults: || params_of(&Config::default()),
 };
 
-/// Keys under `[topology]`.
+/// The topology's parameters, set under `[topology]` in a run file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Rows, a divisor of the number of nodes; by default the most square division.
+    /// Number of rows, which must divide the number of nodes. Default: the layout closest to a square.
     pub rows: Option<usize>,
 }
 

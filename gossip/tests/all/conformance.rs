@@ -1,8 +1,8 @@
-//! Properties that every topology of the registry must keep, whichever file it comes from.
+//! Tests the properties that every topology in the registry must have.
 
 use gossip::{Mixing, MixingError, Params, Row, Topology, View, Weights, shares, topologies::TOPOLOGIES};
 
-/// Every row with its defaults, and with each boolean key turned round.
+/// Builds a topology with its defaults, and once more with each boolean key inverted.
 fn variants(row: &Row) -> Vec<Box<dyn Topology>> {
     let defaults = (row.defaults)();
     let mut variants = vec![defaults.clone()];
@@ -16,7 +16,8 @@ fn variants(row: &Row) -> Vec<Box<dyn Topology>> {
     variants.iter().map(|params| (row.make)(params).unwrap()).collect()
 }
 
-/// Every supported size up to 20 and some beyond, in each of the first rounds.
+/// Calls `check` for every topology, at every supported size up to 20 and a few larger ones, in the first six
+/// rounds.
 fn each(mut check: impl FnMut(&dyn Topology, &View)) {
     for topology in TOPOLOGIES.iter().flat_map(variants) {
         for nodes in (0..=20).chain([25, 32, 33]) {
@@ -82,7 +83,7 @@ fn each_topology_has_a_size_and_says_which_it_lacks() {
         assert!((1..10).any(|nodes| check(nodes).is_ok()), "{topology:?}");
         for error in (1..40).filter_map(|nodes| check(nodes).err()) {
             assert_eq!(error.topology, topology.name());
-            // The graph that it would compute for them anyway must not panic.
+            // Computing the graph for an unsupported size must not panic.
             let view = View { nodes: error.nodes, round: 1, seed: 7 };
             topology.graph(&view);
             assert!(matches!(
@@ -171,7 +172,7 @@ fn news_of_any_node_reaches_all() {
         if view.round > 0 || view.nodes == 0 {
             return;
         }
-        // A single random pair a round takes n log n rounds or so.
+        // With one random pair per round, reaching every node takes about n log n rounds.
         let rounds = topology.period(view.nodes).map_or(30, |period| period) * view.nodes as u64;
         let mut knows = vec![false; view.nodes];
         knows[view.nodes / 2] = true;

@@ -1,5 +1,5 @@
-//! The analysis against numbers of an independent implementation, against closed forms, and the exact
-//! averaging that some schedules are for.
+//! Compares the analysis with an independent implementation and with closed forms, and tests the schedules
+//! that average exactly.
 
 use gossip::{Params, Schedule, View, analysis::analyse, make};
 use serde::Deserialize;
@@ -24,7 +24,7 @@ fn close(got: f64, want: f64, what: &str) {
     assert!((got - want).abs() < 1e-9, "{what}: {got} instead of {want}");
 }
 
-/// Largest distance of a period's product from the exact mean.
+/// Returns the largest deviation of one period's matrix product from exact averaging.
 fn distance_from_mean(schedule: &Schedule) -> f64 {
     let (n, period) = (schedule.nodes(), schedule.period().unwrap());
     let unit = |node: usize| (0..n).map(|i| f64::from(u8::from(i == node))).collect::<Vec<_>>();

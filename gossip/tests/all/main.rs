@@ -1,4 +1,4 @@
-//! Tests of the public interface, in one program: separate ones would each compile the same generic code.
+//! Tests of the public interface. They form one binary so that the generic code is compiled only once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod conformance;

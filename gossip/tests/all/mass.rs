@@ -1,5 +1,6 @@
-//! Mass under faults: what nodes hold and what is under way equals the published sum, to the last bit, at
-//! every step of a thousand seeded runs; and without the ledger the same loss is fatal.
+//! Tests mass conservation under faults. At every step of a thousand seeded runs, the mass on nodes and in
+//! flight exactly equals the published total. Without the ledger, the same message loss makes training
+//! diverge.
 
 use crate::support::{CALM, Faults, Net, Node, Return, config};
 use gossip::{
@@ -23,7 +24,7 @@ const GRAPHS: [(&str, Mode); 9] = [
     ("ring", Mode::Symmetric),
 ];
 
-/// A network whose graph, barrier and faults are drawn from the seed.
+/// Creates a network whose graph, barrier and faults are sampled from the seed.
 fn drawn(seed: u64, stream: &mut Stream) -> Net {
     let (kind, mode) = GRAPHS[stream.below(GRAPHS.len())];
     let barrier = match stream.below(3) {
@@ -45,11 +46,11 @@ fn some(net: &Net, stream: &mut Stream) -> u64 {
     up[stream.below(up.len())]
 }
 
-/// One thing that goes wrong, or changes.
+/// Injects one random fault or membership change.
 fn trouble(net: &mut Net, stream: &mut Stream) {
     let id = some(net, stream);
     match stream.below(8) {
-        // A crash, found out after a while; the peer comes back as new, or never.
+        // A crash that is detected after a delay. The peer may rejoin as a new incarnation.
         0 if net.up_ids().len() > 2 => {
             net.crash(id);
             net.run_until(net.now + 200);
@@ -60,7 +61,7 @@ fn trouble(net: &mut Net, stream: &mut Stream) {
                 net.join(id);
             }
         }
-        // A crash and a restart with the stored state, before anybody minds.
+        // A crash followed by a restart from the stored state, before any eviction.
         1 => {
             net.crash(id);
             let until = net.now + stream.below(150) as u64;
@@ -69,7 +70,7 @@ fn trouble(net: &mut Net, stream: &mut Stream) {
             }
             net.resume(id);
         }
-        // A restart as a new life, before the old one was evicted.
+        // A restart as a new incarnation, before the old one is evicted.
         2 if net.up_ids().len() > 2 => {
             net.crash(id);
             net.run_until(net.now + stream.below(100) as u64);
@@ -84,7 +85,7 @@ fn trouble(net: &mut Net, stream: &mut Stream) {
             }
         }
         4 => net.join(20 + stream.below(3) as u64),
-        // Evicted though it is alive.
+        // A live peer is wrongly evicted.
         5 if net.up_ids().len() > 2 => {
             let tell = some(net, stream);
             if tell != id {
@@ -95,7 +96,7 @@ fn trouble(net: &mut Net, stream: &mut Stream) {
     }
 }
 
-/// Two sides for a while, which may evict each other.
+/// Partitions the network for a while. The two sides may evict each other.
 fn partition(net: &mut Net, stream: &mut Stream) {
     let up = net.up_ids();
     let size = 1 + stream.below(up.len());
@@ -116,7 +117,7 @@ fn partition(net: &mut Net, stream: &mut Stream) {
     }
 }
 
-/// A network that has been through four troubles, and is calm and agreed since.
+/// Returns a network that has gone through four faults and is now fault-free, with an agreed membership.
 fn troubled(seed: u64) -> Net {
     let mut stream = Stream::new(seed, "trouble", &[]);
     let mut net = drawn(seed, &mut stream);
@@ -138,7 +139,7 @@ fn troubled(seed: u64) -> Net {
 fn mass_is_kept_to_the_last_bit_in_a_thousand_runs() {
     let mut counted = 0;
     for seed in 0..1_000 {
-        // When the faults stop, all must come to rest: one membership, and rounds that go on.
+        // Once the faults stop, the nodes must agree on one membership and keep completing rounds.
         let mut net = troubled(seed);
         let rounds = net.up().map(Node::round).max().unwrap() + 5;
         assert!(net.run_to_round(rounds), "seed {seed}: stuck: {net:?}");
@@ -153,7 +154,7 @@ fn training_converges_after_every_kind_of_trouble() {
     for seed in 0..60 {
         let mut net = troubled(seed);
         net.eta = 0.005;
-        // Whoever was still about to leave has left by then.
+        // Give any departing peers time to finish leaving.
         net.run_until(net.now + 2_000);
         net.agree();
         let rounds = net.up().map(Node::round).max().unwrap() + 1_200;
@@ -180,14 +181,14 @@ fn loss_of_half_of_all_messages_changes_nothing_but_the_pace() {
         assert!(net.run_to_round(rounds));
         assert_eq!(net.total(), 8.0);
         let off = net.distance(&net.optimum());
-        // Half of the messages lost and nobody waiting: nodes drift apart, but not away.
+        // With half of the messages lost and no barrier, the nodes disagree but stay bounded.
         let limit = if (loss, barrier) == (0.5, Barrier::Asynchronous) { 4.0 } else { 0.3 };
         assert!(off < limit, "loss {loss}, {barrier:?}: {off}");
         assert!(net.lowest_mass >= 0.25, "{}", net.lowest_mass);
     }
 }
 
-/// Send and forget: the same step, graph and loss, no ledger.
+/// Runs push-sum with the same step size, graph and loss rate, but without a ledger.
 fn without_ledger(loss: f64, rounds: u64) -> f64 {
     let net = Net::new(config("static-exponential", json!({}), Mode::Push, Barrier::Synchronous), 8, 3);
     let mixing = gossip::Schedule::new(
@@ -245,7 +246,7 @@ fn a_crash_costs_what_the_crashed_held_and_nothing_else() {
         net.run_until(500);
         net.crash(5);
         net.run_until(700);
-        // Mass on the link between each survivor and the crashed when the survivor cuts it.
+        // The mass on the link between each survivor and the crashed node when the survivor fences it.
         let crashed = Member { id: 5, incarnation: 0 };
         let (mut lost, mut twice) = (net.peers[&5].node.holding(), Mass::ZERO);
         let links = |net: &Net| -> Vec<(u64, Mass, Mass)> {
@@ -277,7 +278,7 @@ fn a_crash_costs_what_the_crashed_held_and_nothing_else() {
         assert_eq!(net.total(), 8.0 - lost.value() + twice.value(), "seed {seed}");
         extremes = (extremes.0.min(net.total()), extremes.1.max(net.total()));
     }
-    // Mass that the crashed had passed on before its sender heard of it is there twice: the sum may even
+    // Mass that the crashed node forwarded before acknowledging it is counted twice, so the total can even
     // rise.
     assert!(extremes.0 < 7.0 && extremes.1 > 8.5, "{extremes:?}");
 }
@@ -310,7 +311,7 @@ fn leaving_keeps_the_mass_and_joining_adds_one() {
 fn a_refusal_is_final() {
     let mut net = Net::new(config("static-exponential", json!({}), Mode::Push, Barrier::Asynchronous), 2, 1);
     let [from, to] = [0, 1].map(|id| Member { id, incarnation: 0 });
-    // Everything from 0 is lost, so the numbers of its link are free to be used by hand.
+    // All real messages from node 0 are lost, so the test can inject its own sequence numbers.
     net.faults.loss = 1.0;
     let transfer = |seq, payload: Vec<f64>| {
         let content = Content::Share { mass: Mass::ONE.portion(0.5) };
@@ -320,7 +321,8 @@ fn a_refusal_is_final() {
     for bad in [vec![1.0], vec![f64::NAN; 3]] {
         let seq = 1 + u64::from(bad.len() == 3);
         net.inject(from, to, transfer(seq, bad));
-        // A sound copy of the same number comes too late: the sender has taken its share back.
+        // A valid transfer with the same number must be rejected too, because the sender has taken its share
+        // back.
         net.inject(from, to, transfer(seq, vec![0.0; 3]));
         assert_eq!(net.peers[&1].node.holding(), before);
     }

@@ -1,6 +1,6 @@
-//! Momentum, tracking, compressed differences and relayed sums on the test network: what peers do under loss,
-//! repetition, reordering and restarts equals the rule for all nodes at once, and what happens when the
-//! membership changes.
+//! Tests momentum, gradient tracking, compressed gossip and RelaySum on the simulated network. Peers must
+//! match the all-node reference under loss, duplication, reordering and restarts, and must survive membership
+//! changes.
 
 use crate::support::{CALM, Faults, Net, config};
 use gossip::{
@@ -11,7 +11,7 @@ use gossip::{
 };
 use serde_json::{Value, json};
 
-/// The network's quadratics, for a rule.
+/// Exposes the network's quadratic objectives to a reference algorithm.
 struct Quadratics<'a>(&'a Net);
 
 impl Task for Quadratics<'_> {
@@ -40,7 +40,7 @@ impl Task for Quadratics<'_> {
     }
 }
 
-/// The largest coordinate alone.
+/// Keeps only the coordinate with the largest magnitude.
 fn top_1(v: &[f64]) -> Vec<f64> {
     let top = (0..v.len()).max_by(|a, b| v[*a].abs().total_cmp(&v[*b].abs())).unwrap();
     (0..v.len()).map(|k| if k == top { v[k] } else { 0.0 }).collect()
@@ -52,8 +52,8 @@ fn grid(v: &[f64]) -> Vec<f64> {
 
 const ROUNDS: usize = 30;
 
-/// Models of all nodes at the beginning of each round, on a network on which everybody is killed and restarted
-/// with its stored state now and then.
+/// Returns all nodes' models at the start of each round. With `kills`, nodes are periodically crashed and
+/// restored from their stored state.
 fn on_the_wire(net: &mut Net, nodes: usize, kills: bool) -> Vec<Matrix> {
     let mut models = vec![vec![Vec::new(); nodes]; ROUNDS + 1];
     let (mut at, mut down) = (40, None);
@@ -81,7 +81,7 @@ fn on_the_wire(net: &mut Net, nodes: usize, kills: bool) -> Vec<Matrix> {
     models
 }
 
-/// A rule of the registry, as peers and as a rule.
+/// Builds a registered algorithm twice: as a network of peers and as the all-node reference.
 fn both(name: &str, keys: Value, mut config: Config, nodes: usize) -> (Net, gossip::rule::Chosen, Schedule) {
     let chosen = choose(name, &serde_json::from_value::<Params>(keys).unwrap()).unwrap();
     config.method = chosen.rule.method();
@@ -95,7 +95,7 @@ fn symmetric(kind: &str, keys: Value) -> Config {
 }
 
 fn push(kind: &str, keys: Value) -> Config {
-    // The guard is for runs, not part of the rule.
+    // Disable the starvation guard, which the reference algorithm does not have.
     Config { w_min: 0.0, ..config(kind, keys, Mode::Push, Barrier::Synchronous) }
 }
 
@@ -123,7 +123,7 @@ fn peers_follow_the_rules_on_a_bad_network() {
             if name == "qdfedavgm" {
                 net.steps = 3;
             }
-            // Training that began before these were set is without them.
+            // Redo the first training, which started before these settings were applied.
             net.begin_again();
             let got = on_the_wire(&mut net, nodes, faults.loss > 0.0);
             chosen.rule.begin(vec![vec![0.0; 3]; nodes]);
@@ -138,8 +138,8 @@ fn peers_follow_the_rules_on_a_bad_network() {
     }
 }
 
-/// Distance from the common optimum of a run with a node that dies and is evicted, one that dies and comes
-/// back as new, one that joins and one that leaves; then many calm rounds.
+/// Returns the final distance from the global optimum. One node crashes and is evicted, one crashes and
+/// rejoins, one joins and one leaves, and then many rounds run without faults.
 fn after_changes(config: Config, steps: u64, rounds: u64) -> (f64, Net) {
     after_changes_in(Net::new(config, 7, 11), steps, rounds)
 }
@@ -187,9 +187,9 @@ fn tracking_finds_the_optimum_of_those_who_are_left() {
             let (off, net) = after_changes(tracking.clone(), steps, 2_000);
             let (plain, _) = after_changes(Config { method: Method::Average, ..tracking }, steps, 2_000);
             assert!(off < 1e-7 && plain > 1e-3, "{kind}, {barrier:?}, {steps} steps: {off}, without {plain}");
-            // Σ y = Σ g was looked at after every event, also under loss and with other members.
+            // Σ y = Σ g was checked after every event, including under loss and after membership changes.
             assert!(net.tracked > 2_000, "{kind}, {barrier:?}: {}", net.tracked);
-            // It can fail: without one of the nodes it does.
+            // As a control, the check fails if one node is left out.
             let all: Vec<_> = net.up().collect();
             let missing = Net::tracked_gap(&all[1..]);
             assert!(missing.is_none_or(|(gap, size)| gap > 1e-3 * size), "{missing:?}");
@@ -251,7 +251,7 @@ fn differences_that_a_deadline_cut_off_are_not_missing() {
         net.faults = CALM;
         let round = net.lowest_round() + 600;
         assert!(net.run_to_round(round));
-        // Nodes may be a round apart, but nothing moves any more.
+        // Nodes may be a round apart, but the models have stopped changing.
         let sum = net.up().map(|node| node.model().unwrap()[0]).sum::<f64>();
         assert!((sum - 140.0).abs() < 1e-6, "{kind}: {sum}");
         let off = net.distance(&[17.5, 0.0, 0.0]);

@@ -1,4 +1,4 @@
-//! The topology report, its warnings and its predictions, against simulation and published values.
+//! Compares the topology report, its warnings and its predictions with simulations and published values.
 
 use gossip::{
     Params, Schedule,
@@ -123,12 +123,13 @@ fn repeated_mixing_counts_in_every_line() {
     assert_eq!((once.bytes.per_parameter, four.bytes.per_parameter), (8.0, 32.0));
 }
 
-/// Roughly normal: the sum of twelve uniform numbers.
+/// Returns an approximately normal sample, as the centred sum of twelve uniform numbers.
 fn normal(stream: &mut Stream) -> f64 {
     (0..12).map(|_| stream.unit()).sum::<f64>() - 6.0
 }
 
-/// Mean over late rounds of `(1/n) Σ‖x_i − x̄‖²` when nodes move by constants and noise.
+/// Returns the mean of `(1/n) Σ‖x_i − x̄‖²` over late rounds, when each node's change is a constant plus
+/// noise.
 fn measured(schedule: &Schedule, repeats: u64, drift: &[Vec<f64>], sigma: f64) -> f64 {
     let (n, d) = (drift.len(), drift[0].len());
     let mut stream = Stream::new(9, "noise", &[]);
@@ -183,8 +184,8 @@ fn the_consensus_distance_is_predicted() {
     assert_eq!(consensus_distance(&plain("ring", 8), 1, &pilot), None);
 }
 
-/// Gradient descent on everybody's own quadratic in many dimensions, from one model: the distance after each round
-/// as it is, and as it was predicted.
+/// Runs gradient descent from one model, with a different high-dimensional quadratic on each node. Returns
+/// the measured and predicted consensus distance after each round.
 fn descent(kind: &str, rate: impl Fn(u64) -> f64) -> Vec<(f64, f64)> {
     let (n, d, rounds) = (8, 2_000, 40);
     let schedule = plain(kind, n);
@@ -217,8 +218,8 @@ fn a_run_that_has_just_begun_is_predicted_too() {
         let found = descent(kind, |_| 0.05);
         assert_eq!(found.len(), 39, "from the second round on");
         for (round, (measured, predicted)) in found.iter().enumerate().skip(1) {
-            // One-peer graphs are exact every third round. On the path, changes of 25 rounds add up at the end,
-            // and 16 are remembered.
+            // One-peer graphs are exact every third round. The path needs a wider tolerance, because changes
+            // accumulate over 25 rounds and the forecast keeps only 16.
             if *measured > 1e-9 {
                 near(*predicted, *measured, if kind == "path" { 0.25 } else { 0.12 });
             } else {
@@ -226,7 +227,7 @@ fn a_run_that_has_just_begun_is_predicted_too() {
             }
         }
     }
-    // The equilibrium's prediction is far off at the beginning on a slow graph.
+    // On a slowly mixing graph, the early distance is far below its equilibrium value.
     let (first, _) = descent("path", |_| 0.05)[3];
     assert!(descent("path", |_| 0.05)[30].0 > 2.0 * first);
 }
@@ -240,7 +241,7 @@ fn what_a_forecast_cannot_know_it_does_not_tell() {
     assert_eq!((forecast.after(2, changes(), one), forecast.after(3, changes(), one)), (None, Some(0.0)));
     // A round was missed.
     assert_eq!((forecast.after(5, changes(), one), forecast.after(6, changes(), one)), (None, Some(0.0)));
-    // Nothing follows from a round without a step.
+    // A round with a zero learning rate gives no prediction.
     assert_eq!((forecast.after(7, changes(), |_| 0.0), forecast.after(8, changes(), one)), (None, None));
     let mut lopsided = Forecast::new(plain("reset-chain", 4), 1);
     assert_eq!((lopsided.after(0, changes(), one), lopsided.after(1, changes(), one)), (None, None));
@@ -256,7 +257,7 @@ fn a_falling_learning_rate_is_in_the_prediction() {
     }
 }
 
-/// Changes that take back half of the last one: the drift that a few rounds show is below nothing.
+/// Each change undoes half of the previous one, so the drift estimated from a few rounds is negative.
 #[test]
 fn changes_that_oscillate_are_predicted_as_noise() {
     let (n, d, rounds) = (16, 2_000, 60);
@@ -286,7 +287,7 @@ fn changes_that_oscillate_are_predicted_as_noise() {
 
 #[test]
 fn an_isotropic_pilot_has_the_closed_form() {
-    // Ring of 5: eigenvalues 1/3 + (2/3) cos(2πk/5), each weighted alike.
+    // A ring of 5 has the eigenvalues 1/3 + (2/3) cos(2πk/5), each with equal weight.
     let eigenvalues =
         (1..5).map(|k| 1.0 / 3.0 + 2.0 / 3.0 * (2.0 * std::f64::consts::PI * f64::from(k) / 5.0).cos());
     let (heterogeneity, noise) = (0.7, 0.2);

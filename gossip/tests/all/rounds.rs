@@ -1,5 +1,5 @@
-//! Barriers, the guard, restarts and partitions on the test network: what the run comes to, not only that
-//! no mass is lost.
+//! Tests barriers, the starvation guard, restarts and partitions on the simulated network. These tests check
+//! the training results as well as mass conservation.
 
 use crate::support::{CALM, Faults, Net, Return, config};
 use gossip::{
@@ -10,13 +10,13 @@ use gossip::{
 use serde_json::json;
 use std::sync::Arc;
 
-/// Bits of all models after some rounds.
+/// Returns each live node's round and the bits of its model.
 fn fingerprint(net: &Net) -> Vec<(u64, Vec<u64>)> {
     let bits = |model: Arc<Vec<f64>>| model.iter().map(|x| x.to_bits()).collect();
     net.up().map(|node| (node.round(), bits(node.model().unwrap()))).collect()
 }
 
-/// Stops each node at the end of the round, so that all are in the same one.
+/// Runs synchronously and captures every node's model at the same round.
 fn in_step(kind: &str, mode: Mode, seed: u64, faults: Faults) -> Vec<Vec<u64>> {
     let mut net = Net::new(config(kind, json!({}), mode, Barrier::Synchronous), 6, 0);
     net.reseed(seed);
@@ -61,7 +61,7 @@ fn symmetric_mode_keeps_the_sum_of_the_models_under_loss_and_deadlines() {
         let mut net = Net::new(config, 8, 2);
         net.faults = Faults { loss: 0.3, duplicate: 0.2, delay: 10 };
         net.eta = 0.0;
-        // Everybody moves once, by its own amount, and then only mixes.
+        // Each node changes its model once, by a different amount, and then only mixes.
         let moved: Vec<f64> = (0..8).map(|id| f64::from(id * id)).collect();
         net.set_models(&moved);
         assert!(net.run_to_round(400));
@@ -229,7 +229,8 @@ fn a_node_that_starts_again_waits_for_those_whom_it_could_not_reach() {
     assert!(net.peers[&0].node.round() <= round + 2, "from {round} to {}", net.peers[&0].node.round());
 }
 
-/// Distance from the common optimum before, during and long after a partition, and the total at the end.
+/// Returns the distance from the global optimum before, during and long after a partition, and the final
+/// total mass.
 fn partition(evict: bool, return_by: Return) -> ([f64; 3], f64) {
     let mut config = config("static-exponential", json!({}), Mode::Push, Barrier::Asynchronous);
     config.retry_ms = 5;
@@ -268,12 +269,12 @@ fn after_a_partition_all_come_together_again() {
     for (evict, return_by) in [(false, Return::Own), (true, Return::Own), (true, Return::Copy)] {
         let ([before, during, after], total) = partition(evict, return_by);
         let what = format!("evict {evict}, {return_by:?}: {before} {during} {after}, total {total}");
-        // Merely suspected, the links to the other side keep their shares and what is left is sparse; once
-        // evicted, each side has a graph of its own and stays at its own optimum.
+        // If the other side is only suspected, its links keep their shares and the remaining graph is sparse.
+        // After eviction, each side has its own graph and converges to its own optimum.
         assert!(before < 0.3 && after < 0.3 && (evict || during > 2.0 * before), "{what}");
-        // Peers that come back have mass 1. With own models all do, and the total is the number of nodes
-        // again. With copies the side that is copied stays as it is, with what it took back from the links it
-        // cut.
+        // Returning peers have mass 1. If they keep their own models, all peers rejoin and the total equals
+        // the number of nodes again. If they copy models, the copied side keeps its mass, including the
+        // refunds from fenced links.
         assert!(if return_by == Return::Own { total == 8.0 } else { (6.0..12.0).contains(&total) }, "{what}");
     }
 }

@@ -1,5 +1,5 @@
-//! Every rule of the registry against trajectories of an independent implementation (four nodes with
-//! quadratics `½ Σ a (x − c)²`, `f64`), and in the cases in which it must be another one.
+//! Compares every registered algorithm with trajectories from an independent implementation (four nodes with
+//! quadratics `½ Σ a (x − c)²`, in `f64`), and tests the special cases in which one algorithm equals another.
 
 use crate::vectors::{golden, matrix, schedule};
 use gossip::{
@@ -22,7 +22,7 @@ fn chosen(name: &str, keys: &Value) -> Chosen {
     choose(name, &serde_json::from_value::<Params>(keys.clone()).unwrap()).unwrap()
 }
 
-/// Quadratics, K steps of size `eta`, and a compressor.
+/// A task with quadratic objectives, K local steps of size `eta`, and a compressor.
 struct Quadratics {
     a: Matrix,
     c: Matrix,
@@ -98,7 +98,8 @@ fn near(what: &str, got: &[Vec<f64>], want: &[Vec<f64>], tolerance: f64) {
     }
 }
 
-/// Follows a trajectory: a list of matrices (`x`), or of objects of matrices by name.
+/// Asserts that an algorithm follows a golden trajectory. Each entry is a matrix (`x`) or an object of named
+/// matrices.
 fn follow(key: &str, name: &str, keys: &Value, schedule: &Schedule, mut task: Quadratics) {
     let mut rule = chosen(name, keys).rule;
     rule.begin(matrix(&golden()["X0"]));
@@ -108,7 +109,7 @@ fn follow(key: &str, name: &str, keys: &Value, schedule: &Schedule, mut task: Qu
         let vectors = rule.vectors();
         for (vector, got) in &vectors {
             let want = if want.is_array() && *vector == "x" { want } else { &want[*vector] };
-            // Masses are lists of numbers there.
+            // The golden file stores masses as flat lists of numbers.
             let want = match want {
                 Value::Null => continue,
                 Value::Array(rows) if rows[0].is_number() => rows.iter().map(|w| json!([w])).collect(),
@@ -180,7 +181,7 @@ fn the_total_mass_of_overlapping_push_is_kept() {
     }
 }
 
-/// Models after some rounds over 8 nodes.
+/// Returns the models of 8 nodes after six rounds.
 fn models(name: &str, keys: &Value, kind: &str, steps: usize) -> Matrix {
     let mut rule = chosen(name, keys).rule;
     run(rule.as_mut(), &schedule(kind, json!({}), 8), &mut Quadratics::many(8, steps), 6);
@@ -220,7 +221,7 @@ fn where_one_rule_is_another() {
     ] {
         near(name, &models(name, &keys, "ring", 3), &plain, 1e-12);
     }
-    // Without loss in the compressor the copies are the models.
+    // With a lossless compressor, the public copies equal the models.
     let lossless = models("qdfedavgm", &json!({}), "ring", 3);
     near("qdfedavgm", &lossless, &models("dfedavgm", &json!({}), "ring", 3), 1e-12);
     assert_ne!(models("dfedinit", &json!({}), "ring", 3), plain);

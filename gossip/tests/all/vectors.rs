@@ -1,5 +1,6 @@
-//! Mixing as the decentralised algorithms use it, against trajectories of an independent implementation:
-//! four nodes with quadratics `½ Σ a (x − c)²`, in `f64`. The algorithms here are a few lines of test.
+//! Compares the mixing kernels with trajectories from an independent implementation (four nodes with
+//! quadratics `½ Σ a (x − c)²`, in `f64`). The tests implement each algorithm in a few lines on top of the
+//! kernels.
 
 use crate::support::config;
 use gossip::{
@@ -45,7 +46,7 @@ fn same(got: &[Vec<f64>], want: &Value) {
     }
 }
 
-/// `a + factor · b`, element by element.
+/// Returns `a + factor · b`, element by element.
 fn plus(a: &[Vec<f64>], factor: f64, b: &[Vec<f64>]) -> Matrix {
     let row = |(a, b): (&Vec<f64>, &Vec<f64>)| a.iter().zip(b).map(|(a, b)| a + factor * b).collect();
     a.iter().zip(b).map(row).collect()
@@ -59,7 +60,7 @@ fn gradients(at: &[Vec<f64>]) -> Matrix {
     at.iter().enumerate().map(row).collect()
 }
 
-/// Local steps with heavy ball `theta` and SAM radius `rho`.
+/// Runs local steps with heavy-ball momentum `theta` and SAM radius `rho`.
 fn local(x: &[Vec<f64>], steps: usize, eta: f64, theta: f64, rho: f64) -> Matrix {
     let (mut y, mut before) = (x.to_vec(), x.to_vec());
     for _ in 0..steps {
@@ -245,7 +246,7 @@ fn multiple_gossip_over_a_period_is_the_exact_mean() {
     }
 }
 
-/// Twenty rounds of both, compared as bytes.
+/// Asserts that twenty rounds of SGP and D-PSGD are bit-identical.
 fn sgp_equals_dpsgd<T: Scalar>(graph: &Schedule) {
     let (nodes, mut x) = (graph.nodes(), Vec::new());
     for node in 0..nodes {
@@ -317,7 +318,7 @@ fn row_stochastic_averaging_finds_the_wrong_optimum() {
     }
 }
 
-/// Local work of the nodes.
+/// The nodes' local training settings.
 #[derive(Clone, Copy)]
 struct Alone {
     steps: u64,
@@ -342,13 +343,13 @@ impl Alone {
     }
 }
 
-/// Nodes of a graph that mix by `method`, in step.
+/// Returns a synchronous configuration for this topology and mixing method.
 fn in_step(kind: &str, keys: &Value, mode: Mode, method: Method) -> Config {
-    // The guard would step in on the uneven graph.
+    // Disable the starvation guard, which would trigger on the unbalanced graph.
     Config { w_min: 0.0, method, ..config(kind, keys.clone(), mode, Barrier::Synchronous) }
 }
 
-/// Machines on a perfect network: models and masses after each round.
+/// Runs peers on a fault-free network and returns the models and masses after each round.
 fn machines(config: &Config, alone: Alone, rounds: u64) -> Vec<(Matrix, Vec<f64>)> {
     let members = Membership::new((0..4).map(|id| Member { id, incarnation: 0 }));
     let start = |member| Machine::begin(config.clone(), member, members.clone(), 0, vec![0.0; 3]).unwrap();

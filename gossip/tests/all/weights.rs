@@ -1,5 +1,5 @@
-//! Nodes with unequal numbers of examples: where every example counts alike, they find the minimum of the sum over
-//! all examples, whatever the network does and whoever joins or leaves; where all have as many, nothing changes.
+//! Tests weighting by examples. With unequal example counts, the nodes converge to the optimum over all
+//! examples, despite network faults, joins and departures. With equal counts, weighting changes nothing.
 
 use crate::support::{CALM, Faults, Net, Node, config};
 use gossip::{
@@ -9,7 +9,7 @@ use gossip::{
 };
 use serde_json::json;
 
-/// Largest distance from `point` of a model that a round has just ended with.
+/// Returns the largest distance from `point` among nodes that have just finished a round.
 fn distance(net: &Net, point: &[f64]) -> f64 {
     let ended = net.up().filter(|node| node.phase() == Phase::Training);
     let off =
@@ -27,10 +27,10 @@ fn weighted(kind: &str, keys: serde_json::Value, mode: Mode, method: Method) -> 
 fn every_example_counts_alike() {
     let lopsided = json!({"edges": [[0, 1], [0, 2], [1, 2], [2, 3], [3, 0]]});
     for (kind, keys, mode, method, tolerance) in [
-        // Averaging is exact in every round: the minimum in closed form.
+        // Averaging is exact in every round, so the nodes reach the closed-form minimum.
         ("full", json!({}), Mode::Symmetric, Method::Average, 1e-9),
         ("full", json!({}), Mode::Push, Method::Average, 1e-9),
-        // A constant step leaves nodes apart by as much.
+        // With a constant step size, the nodes stay apart by an amount of that order.
         ("ring", json!({}), Mode::Symmetric, Method::Average, 0.02),
         ("ring", json!({}), Mode::Symmetric, Method::Momentum { theta: 0.5 }, 0.02),
         ("ring", json!({}), Mode::Symmetric, Method::Compressed { gamma: 0.5 }, 0.03),
@@ -45,7 +45,7 @@ fn every_example_counts_alike() {
         assert!(net.run_to_round(6_000));
         let (optimum, off) = (net.optimum(), distance(&net, &net.optimum()));
         assert!(off < tolerance, "{kind}, {method:?}: {off}");
-        // The optimum with every node alike is another point.
+        // The unweighted optimum is a different point.
         let same: Vec<_> = (0..4).map(|id| net.tasks[&id].clone()).collect();
         let alike = |k: usize| {
             same.iter().map(|(a, c)| a[k] * c[k]).sum::<f64>() / same.iter().map(|(a, _)| a[k]).sum::<f64>()
@@ -61,7 +61,7 @@ fn the_course_is_that_of_weighted_changes() {
     let schedule =
         gossip::Schedule::new(weighted("ring", json!({}), Mode::Symmetric, Method::Average).topology, 5, 5);
     let (schedule, mut models) = (schedule.unwrap(), vec![vec![0.0; 3]; 5]);
-    // 1, 4, 7, 10 and 13 examples.
+    // The nodes have 1, 4, 7, 10 and 13 examples.
     for (id, model) in models.iter_mut().enumerate() {
         let (a, c) = &net.tasks[&(id as u64)];
         let weight = 5.0 * (1 + 3 * id) as f64 / 35.0;

@@ -1,33 +1,37 @@
-//! A cohort that stands for everybody: facility location over label histograms, with a quota for each
-//! group (region, operator, kind of device).
+//! Selects a representative cohort by facility location over label histograms, with a quota for each group
+//! (such as a region, operator or device type).
 //!
-//! `f(S) = Σ_i max_{j ∈ S} s_ij` with `s_ij = 1 − ½ ‖h_i − h_j‖₁` says how well the closest chosen worker
-//! stands for each worker. It is monotone and submodular; quotas of disjoint groups are a partition
-//! matroid. [`greedy`] reaches half of the optimum. [`multinoulli`] ascends the multinoulli extension,
-//! the expectation of f when each group draws its quota from a distribution over its members (as in
-//! "Multinoulli Extension", 2026): with exact gradients its continuous form reaches `1 − 1/e`. Here
-//! gradients are means over drawn sets, and the best of some drawn sets is taken.
+//! The objective `f(S) = Σ_i max_{j ∈ S} s_ij`, with `s_ij = 1 − ½ ‖h_i − h_j‖₁`, measures how well each
+//! worker is represented by the most similar selected worker. It is monotone and submodular, and quotas on
+//! disjoint groups form a partition matroid.
+//!
+//! [`greedy`] achieves at least half of the optimum. [`multinoulli`] runs gradient ascent on the multinoulli
+//! extension, which is the expectation of f when each group samples its quota from a distribution over its
+//! members ("Multinoulli Extension", 2026). With exact gradients, its continuous form achieves `1 − 1/e` of
+//! the optimum. This implementation estimates gradients from sampled sets and returns the best of several
+//! sampled sets.
 
 use crate::seed;
 use std::collections::BTreeMap;
 
-/// A worker with what is known of its data.
+/// A worker's group and label distribution.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Profile<'a> {
     /// Name of the worker.
     pub name: &'a str,
     /// Group of the worker.
     pub group: &'a str,
-    /// Share of each label; the same labels for all, sum 1.
+    /// Fraction of the worker's examples with each label. The fractions sum to 1, and all workers use the
+    /// same labels.
     pub histogram: Vec<f64>,
 }
 
-/// Steps and draws of [`multinoulli`].
+/// Iteration and sample counts for [`multinoulli`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Effort {
-    /// Steps of the ascent.
+    /// Number of gradient ascent steps.
     pub steps: usize,
-    /// Sets drawn for a gradient, and in the end.
+    /// Number of sets sampled for each gradient estimate and for the final rounding.
     pub draws: usize,
 }
 
@@ -37,7 +41,7 @@ impl Default for Effort {
     }
 }
 
-/// `s_ij` of all pairs.
+/// The matrix of pairwise similarities `s_ij`.
 #[derive(Debug)]
 struct Similarity(Vec<Vec<f64>>);
 
@@ -50,12 +54,12 @@ impl Similarity {
         Self(profiles.iter().map(row).collect())
     }
 
-    /// How well `set` stands for each worker.
+    /// Returns each worker's similarity to the closest member of `set`.
     fn cover(&self, set: &[usize]) -> Vec<f64> {
         self.0.iter().map(|row| set.iter().map(|j| row[*j]).fold(0.0, f64::max)).collect()
     }
 
-    /// `f(S ∪ {j}) − f(S)`.
+    /// Returns the marginal gain `f(S ∪ {j}) − f(S)`.
     fn gain(&self, cover: &[f64], j: usize) -> f64 {
         self.0.iter().zip(cover).map(|(row, covered)| (row[j] - covered).max(0.0)).sum()
     }
@@ -65,20 +69,20 @@ impl Similarity {
     }
 }
 
-/// `f` of the named workers.
+/// Returns the objective `f` for the named workers.
 pub fn coverage(profiles: &[Profile<'_>], names: &[&str]) -> f64 {
     let set: Vec<usize> = (0..profiles.len()).filter(|i| names.contains(&profiles[*i].name)).collect();
     Similarity::new(profiles).value(&set)
 }
 
-/// Sorts by name, so that not even the rounding of a sum depends on the order of arrival.
+/// Sorts the profiles by name, so that floating-point sums do not depend on arrival order.
 fn sorted<'a>(profiles: &[Profile<'a>]) -> Vec<Profile<'a>> {
     let mut profiles = profiles.to_vec();
     profiles.sort_by_key(|profile| profile.name);
     profiles
 }
 
-/// Members of each group with a quota.
+/// Returns the member indices and the quota of each group that has a quota.
 fn groups(profiles: &[Profile<'_>], quotas: &BTreeMap<&str, usize>) -> Vec<(Vec<usize>, usize)> {
     let members = |group: &str| (0..profiles.len()).filter(|i| profiles[*i].group == group).collect();
     let sized = quotas.iter().map(|(group, quota)| (members(group), *quota));
@@ -91,8 +95,8 @@ fn names<'a>(profiles: &[Profile<'a>], set: &[usize]) -> Vec<&'a str> {
     names
 }
 
-/// The worker with the largest gain, again and again, as long as its group's quota lasts. Workers whose
-/// group has no quota are not chosen. In name order.
+/// Repeatedly selects the worker with the largest marginal gain whose group has quota left. Workers in groups
+/// without a quota are never selected. Returns the names in sorted order.
 pub fn greedy<'a>(profiles: &[Profile<'a>], quotas: &BTreeMap<&str, usize>) -> Vec<&'a str> {
     let profiles = &sorted(profiles);
     let similarity = Similarity::new(profiles);
@@ -102,7 +106,7 @@ pub fn greedy<'a>(profiles: &[Profile<'a>], quotas: &BTreeMap<&str, usize>) -> V
         let cover = similarity.cover(&set);
         let open = left.iter().filter(|(_, quota)| *quota > 0).flat_map(|(members, _)| members);
         let scored = open.map(|j| (similarity.gain(&cover, *j), *j));
-        // Equal gains: the first in order wins.
+        // Ties go to the first candidate.
         let best = scored.fold(None, |best: Option<(f64, usize)>, next| match best {
             Some(best) if best.0 >= next.0 => Some(best),
             _ => Some(next),
@@ -119,14 +123,15 @@ pub fn greedy<'a>(profiles: &[Profile<'a>], quotas: &BTreeMap<&str, usize>) -> V
     names(profiles, &set)
 }
 
-/// Draws a set: each group draws its quota from its distribution, then fills up what was drawn twice.
+/// Samples worker sets: each group samples its quota from its own distribution, with replacement.
 struct Draw<'a> {
     groups: &'a [(Vec<usize>, usize)],
     shares: &'a [Vec<f64>],
 }
 
 impl Draw<'_> {
-    /// The drawn workers, group by group, with repetitions; nobody where the shares leave room.
+    /// Returns the sampled workers of each group, with repetitions. If a group's probabilities sum to less
+    /// than 1, a sample can select no worker.
     fn draw(&self, key: u64) -> Vec<Vec<usize>> {
         let group = |(at, (members, quota)): (usize, &(Vec<usize>, usize))| {
             let pick = |place: usize| {
@@ -144,8 +149,8 @@ impl Draw<'_> {
     }
 }
 
-/// Frank-Wolfe steps on the multinoulli extension, from the seed, then the best of some drawn sets,
-/// each filled up greedily. In name order.
+/// Runs Frank-Wolfe steps on the multinoulli extension, then samples several sets, completes each greedily
+/// and returns the best. The result is determined by `seed` and sorted by name.
 pub fn multinoulli<'a>(
     profiles: &[Profile<'a>],
     quotas: &BTreeMap<&str, usize>,
@@ -180,8 +185,8 @@ pub fn multinoulli<'a>(
     names(profiles, &best.map(|(_, set)| set).unwrap_or_default())
 }
 
-/// Mean gain of each member of each group over the rest of a drawn set, which lacks one draw of the
-/// group.
+/// Estimates each member's marginal gain over sampled sets from which one sample of the member's group is
+/// removed.
 fn gradient(
     similarity: &Similarity,
     draw: &Draw<'_>,
@@ -192,7 +197,7 @@ fn gradient(
     for number in 0..draws as u64 {
         let drawn = draw.draw(key(number));
         for (at, (members, quota)) in draw.groups.iter().enumerate() {
-            // Each draw is the same in distribution: leave out the last.
+            // The samples are identically distributed, so it is enough to drop the last.
             let own = &drawn[at][..drawn[at].len().min(quota.saturating_sub(1))];
             let others = drawn.iter().enumerate().filter(|(other, _)| *other != at).flat_map(|(_, set)| set);
             let rest: Vec<usize> = others.chain(own).copied().collect();
@@ -205,7 +210,7 @@ fn gradient(
     gains
 }
 
-/// The drawn workers, each once, and for each missing place of a group the member with the largest gain.
+/// Deduplicates the sampled workers, then fills each group's free slots with the members of largest gain.
 fn filled(similarity: &Similarity, groups: &[(Vec<usize>, usize)], drawn: Vec<Vec<usize>>) -> Vec<usize> {
     let mut set: Vec<usize> = drawn.into_iter().flatten().collect();
     set.sort_unstable();
@@ -229,7 +234,7 @@ fn filled(similarity: &Similarity, groups: &[(Vec<usize>, usize)], drawn: Vec<Ve
 mod tests {
     use super::*;
 
-    /// Twelve workers in three groups; each holds mostly one of four labels.
+    /// Twelve workers in three groups. Each worker's data is dominated by one of four labels.
     const NAMES: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 
     fn profiles(salt: u64) -> Vec<Profile<'static>> {
@@ -247,7 +252,7 @@ mod tests {
         BTreeMap::from([("x", 1), ("y", 2), ("z", 1)])
     }
 
-    /// The optimum, by trying every set.
+    /// Returns the optimum, found by exhaustive search.
     fn best(profiles: &[Profile<'_>]) -> f64 {
         let of = |group: &str| -> Vec<usize> { (0..12).filter(|i| profiles[*i].group == group).collect() };
         let similarity = Similarity::new(profiles);

@@ -1,57 +1,57 @@
-//! Ways to draw a cohort besides the uniform one: with replacement, each worker for itself (Poisson),
-//! by size, and by size and loss. Each worker's luck is a hash of (seed, round, name), so that the order
-//! of arrival cannot matter.
+//! Cohort samplers: uniform, with replacement, Poisson, size-weighted, Power-of-Choice and diverse. Random
+//! values are hashes of the seed, the round and the worker's name, so the result does not depend on arrival
+//! order.
 
 use super::diverse::{Effort, Profile, greedy, multinoulli};
 use crate::seed;
 use std::collections::BTreeMap;
 
-/// How a cohort is drawn.
+/// The method that selects each round's cohort.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Sampler {
-    /// Each set of that size is as likely as any other.
+    /// Uniform sampling without replacement: every cohort of the requested size is equally likely.
     Uniform {},
-    /// Independent draws: a worker may be drawn several times, and then counts as often.
+    /// Uniform sampling with replacement. A worker that is sampled several times is counted that many times.
     WithReplacement {},
-    /// Each worker takes part with the same probability, independently of the others; the size of the
-    /// cohort is random. What the amplification of privacy by sampling is proved for.
+    /// Each worker takes part independently with the same probability, so the cohort size is random. Proofs
+    /// of privacy amplification by sampling assume this method.
     Poisson {
-        /// The probability, above 0 and at most 1.
+        /// Probability that a worker takes part in a round, above 0 and at most 1.
         probability: f64,
     },
-    /// Draws without replacement, one after the other with probabilities in proportion to weights (Efraimidis
-    /// and Spirakis 2006).
+    /// Sampling without replacement, with probabilities proportional to each worker's number of examples
+    /// (Efraimidis and Spirakis 2006).
     SizeWeighted {},
-    /// The highest losses among `candidates` drawn by weight (Cho, Wang and Joshi 2020, Power-of-Choice,
-    /// arXiv:2010.01243). Faster at first, biased in the end.
+    /// Samples `candidates` workers by data size and selects those with the highest loss (Cho, Wang and Joshi
+    /// 2020, Power-of-Choice, arXiv:2010.01243). Converges faster at first, but the final model is biased.
     PowerOfChoice {
-        /// Workers that are looked at, at least as many as are chosen.
+        /// Number of candidate workers. Values below the cohort size are raised to it.
         candidates: usize,
     },
-    /// The workers among `candidates` drawn uniformly that stand best for all of them by their labels
-    /// ([`super::diverse`]).
+    /// Samples `candidates` workers uniformly and selects the subset that best represents their label
+    /// distributions.
     Diverse {
-        /// Workers that are looked at, at least as many as are chosen.
+        /// Number of candidate workers. Values below the cohort size are raised to it.
         candidates: usize,
-        /// Algorithm that chooses among them.
+        /// Method that selects among the candidates: `greedy` (default) or `multinoulli`.
         #[serde(default)]
         method: Method,
-        /// Limits on workers that are alike.
+        /// Limits on how many similar workers are selected: `none` (default) or `label`.
         #[serde(default)]
         quotas: Quotas,
     },
 }
 
-/// Groups that share the places of a diverse cohort: a partition matroid.
+/// How the slots of a diverse cohort are divided among groups of workers (a partition matroid).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Quotas {
-    /// All workers are one group.
+    /// No quotas: all workers form one group.
     #[default]
     None,
-    /// Groups by the label that a worker holds most of. They have as many places as each other, as far as
-    /// they have members.
+    /// Groups workers by their most frequent label. Every group gets the same number of slots, as far as it
+    /// has enough members.
     Label,
 }
 
@@ -62,8 +62,8 @@ impl Quotas {
     }
 }
 
-/// Places for each of the groups in `names`, one after the other from group `first` on, until all are given
-/// or all members have one.
+/// Assigns `places` slots to the groups in `names` round-robin, starting at group `first`. A group never gets
+/// more slots than it has members.
 fn shared_out<'a>(names: &[&'a str], places: usize, first: u64) -> BTreeMap<&'a str, usize> {
     let mut members: BTreeMap<&str, usize> = BTreeMap::new();
     for name in names {
@@ -84,14 +84,14 @@ fn shared_out<'a>(names: &[&'a str], places: usize, first: u64) -> BTreeMap<&'a 
     quotas
 }
 
-/// How a diverse cohort is chosen.
+/// The optimisation method that selects a diverse cohort.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Method {
-    /// The largest gain, again and again.
+    /// Repeatedly selects the worker with the largest marginal gain.
     #[default]
     Greedy,
-    /// Ascent on the multinoulli extension.
+    /// Runs gradient ascent on the multinoulli extension of the objective.
     Multinoulli,
 }
 
@@ -101,22 +101,22 @@ impl Default for Sampler {
     }
 }
 
-/// A worker that can be drawn.
+/// A worker that is eligible for sampling.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Candidate<'a> {
     /// Name of the worker.
     pub name: &'a str,
     /// Number of examples, above 0.
     pub weight: f64,
-    /// Last known loss; an unknown one counts as the highest, so that everybody is tried.
+    /// Last reported loss. A missing loss ranks highest, so that every worker is tried.
     pub loss: Option<f64>,
-    /// Share of each label that it holds; empty: unknown.
+    /// Fraction of the worker's examples with each label. Empty if unknown.
     pub histogram: &'a [f64],
 }
 
 impl Sampler {
-    /// The cohort of a round in name order; of [`Sampler::WithReplacement`] with repetitions. `size` is
-    /// ignored by [`Sampler::Poisson`].
+    /// Samples a round's cohort and returns it sorted by name. [`Sampler::WithReplacement`] can repeat names,
+    /// and [`Sampler::Poisson`] ignores `size`.
     pub fn draw<'a>(&self, seed: u64, round: u64, eligible: &[Candidate<'a>], size: usize) -> Vec<&'a str> {
         let names = || eligible.iter().map(|worker| worker.name).collect::<Vec<_>>();
         let mut chosen = match *self {
@@ -148,7 +148,7 @@ impl Sampler {
     }
 }
 
-/// Demands on a diverse cohort: its size, how it is chosen, and how many may be alike.
+/// The size, selection method and quotas of a diverse cohort.
 #[derive(Clone, Copy)]
 struct DiverseCohort {
     size: usize,
@@ -156,10 +156,10 @@ struct DiverseCohort {
     quotas: Quotas,
 }
 
-/// Names of the workers that stand best for all that are looked at.
+/// Returns the names of the workers that best represent all candidates.
 fn diverse<'a>(seed: u64, round: u64, looked_at: &[&Candidate<'a>], wanted: DiverseCohort) -> Vec<&'a str> {
     let DiverseCohort { size, method, quotas } = wanted;
-    // Names of groups that order as their numbers do.
+    // Zero-padding makes the group names sort numerically.
     let groups: Vec<String> =
         looked_at.iter().map(|worker| format!("{:08}", quotas.group(worker.histogram))).collect();
     let of = |(worker, group)| {
@@ -190,7 +190,8 @@ fn with_replacement<'a>(seed: u64, round: u64, names: &[&'a str], size: usize) -
     (0..size as u64).filter_map(pick).collect()
 }
 
-/// The smallest of independent exponential times with rates `weight`.
+/// Samples `size` workers by weight: each gets an independent exponential time with rate `weight`, and the
+/// smallest times win.
 fn heavy<'a>(seed: u64, round: u64, eligible: &[Candidate<'a>], size: usize) -> Vec<&'a str> {
     let key = seed::derive(seed, "by size", &[round]);
     let time = |worker: &Candidate<'a>| {
@@ -219,7 +220,7 @@ mod tests {
         NAMES.iter().enumerate().map(worker).collect()
     }
 
-    /// How often each worker is drawn, per round.
+    /// Returns the mean number of times per round that each worker is sampled.
     fn shares(sampler: Sampler, size: usize) -> BTreeMap<&'static str, f64> {
         let mut shares: BTreeMap<&str, f64> = NAMES.iter().map(|name| (*name, 0.0)).collect();
         for round in 0..ROUNDS {
@@ -256,7 +257,7 @@ mod tests {
 
     #[test]
     fn shares_are_those_of_the_distribution() {
-        // Five standard deviations of a share at most: 0.033.
+        // The tolerance of 0.033 is five standard deviations of a sampling frequency.
         let near = |got: f64, want: f64| (got - want).abs() < 0.033;
         assert!(shares(Sampler::Uniform {}, 2).values().all(|share| near(*share, 1.0 / 3.0)));
         assert!(shares(Sampler::WithReplacement {}, 2).values().all(|share| near(*share, 1.0 / 3.0)));
@@ -290,7 +291,7 @@ mod tests {
         for method in [Method::Greedy, Method::Multinoulli] {
             let sampler = Sampler::Diverse { candidates: 6, method, quotas: Quotas::None };
             for round in 0..20 {
-                // `a` alone holds the second label.
+                // Only `a` has the second label.
                 assert!(sampler.draw(1, round, &workers(), 2).contains(&"a"), "{method:?}");
             }
         }

@@ -1,16 +1,17 @@
-//! The cohort of a round: uniform sampling without replacement, as a pure function of (seed, round, names).
-//! Other ways to draw are in [`draw`], a choice for diversity in [`diverse`].
+//! Cohort selection. This module samples uniformly without replacement, as a pure function of the seed, the
+//! round and the worker names. [`draw`] has the other samplers, and [`diverse`] selects for label diversity.
 //!
-//! Each worker gets a rank from a keyed hash and the lowest ranks are chosen. The order in which
-//! workers connected cannot matter, and one worker that joins or leaves changes at most one place:
-//! a shuffle seeded by the round would reshuffle everybody.
+//! Each worker is ranked by a keyed hash and the lowest ranks are selected. The connection order therefore
+//! has no effect, and a worker that joins or leaves changes at most one slot. A shuffle seeded by the round
+//! would change the whole cohort.
 
 pub mod diverse;
 pub mod draw;
 
 use crate::seed;
 
-/// How many of `eligible` workers take part: all, a fraction (rounded, at least one) or a number.
+/// Returns how many of the `eligible` workers take part: `size` if set, otherwise `fraction` of them
+/// (rounded, at least one), otherwise all.
 pub fn cohort_size(eligible: usize, fraction: Option<f64>, size: Option<usize>) -> usize {
     match (size, fraction) {
         (Some(size), _) => size.min(eligible),
@@ -19,8 +20,8 @@ pub fn cohort_size(eligible: usize, fraction: Option<f64>, size: Option<usize>) 
     }
 }
 
-/// The cohort of a round, in name order. `attempt` gives substitutes when a round has to be filled
-/// up after its deadline.
+/// Samples a round's cohort and returns it sorted by name. A higher `attempt` gives a fresh sample, which
+/// supplies substitutes when a round is short of workers at its deadline.
 pub fn sample<'a>(seed: u64, round: u64, attempt: u64, eligible: &[&'a str], size: usize) -> Vec<&'a str> {
     let key = seed::derive(seed, "cohort", &[round, attempt]);
     let mut ranked: Vec<(u64, &str)> =
@@ -56,7 +57,7 @@ mod tests {
                 counts[NAMES.iter().position(|n| *n == name).unwrap()] += 1;
             }
         }
-        // Binomial(6000, 1/3): sd 36.5; five of them on each side.
+        // Binomial(6000, 1/3) has a standard deviation of 36.5. Allow five on each side.
         assert!(counts.iter().all(|&count| (1_817..=2_183).contains(&count)), "{counts:?}");
     }
 

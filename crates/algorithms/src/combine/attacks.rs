@@ -1,43 +1,45 @@
-//! Attacks of lying workers, for tests and simulation: a vector made of what the honest ones would have sent.
-//! Flipped labels are an attack on data and are not here.
+//! Byzantine attacks for tests and simulation. Each attack forges an update from the honest updates. Label
+//! flipping attacks the data and is implemented elsewhere.
 
 use serde::{Deserialize, Serialize};
 
-/// An attack.
+/// A model poisoning attack by Byzantine clients.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Attack {
-    /// `−scale · own`.
+    /// Sends the attacker's honest update multiplied by `−scale`.
     SignFlip {
-        /// How much stronger than the own update.
+        /// Magnitude of the forged update relative to the honest update.
         scale: f64,
     },
-    /// `factor · own`.
+    /// Sends the attacker's honest update multiplied by `factor`.
     Scaled {
-        /// The factor.
+        /// Multiplier on the honest update.
         factor: f64,
     },
-    /// A little is enough: `mean − z · sd` of the honest updates in each coordinate, which hides in their
-    /// spread (Baruch, Baruch and Goldberg 2019, arXiv:1902.06156).
+    /// "A little is enough": sends `mean − z · sd` of the honest updates in each coordinate, which stays
+    /// within their spread (Baruch, Baruch and Goldberg 2019, arXiv:1902.06156).
     Alie {
-        /// z; absent: the largest that a majority still covers, from the numbers of workers.
+        /// Shift from the mean, in standard deviations. Default: the largest shift that still blends in with
+        /// a majority, computed from the numbers of workers and attackers.
         #[serde(default)]
         z: Option<f64>,
     },
     /// Inner-product manipulation: `−epsilon · mean` of the honest updates (Xie, Koyejo and Gupta 2019,
     /// arXiv:1903.03936).
     InnerProduct {
-        /// ε; a small one passes distance checks, a large one overwhelms a mean.
+        /// Attack strength ε. A small value passes distance checks, and a large value overwhelms a mean.
         epsilon: f64,
     },
 }
 
 impl Attack {
-    /// The update that each of `liars` lying workers sends. `own` is its own honest update; `honest` are
-    /// those of the others, for attacks that conspire (empty: its own alone).
+    /// Returns the update that each of the `liars` Byzantine clients sends. `own` is the attacker's honest
+    /// update. Colluding attacks use `honest`, the updates of the other clients, or only `own` if `honest` is
+    /// empty.
     ///
     /// # Panics
-    /// If lengths differ.
+    /// If the lengths differ.
     pub fn forge(&self, own: &[f32], honest: &[&[f32]], liars: usize) -> Vec<f32> {
         let honest = if honest.is_empty() { &[own][..] } else { honest };
         assert!(honest.iter().all(|update| update.len() == own.len()), "attack: lengths differ");
@@ -64,8 +66,8 @@ impl Attack {
     }
 }
 
-/// The largest z with which `liars` of `workers` look like a part of the majority: with
-/// `s = ⌊n/2 + 1⌋ − m` honest supporters, `Φ(z) = (n − m − s)/(n − m)`.
+/// Returns the largest z at which m = `liars` of n = `workers` clients still look like part of the majority.
+/// They need `s = ⌊n/2 + 1⌋ − m` honest supporters, so `Φ(z) = (n − m − s)/(n − m)`.
 pub fn little_enough(workers: usize, liars: usize) -> f64 {
     let n = workers as f64;
     let m = liars as f64;
@@ -73,7 +75,7 @@ pub fn little_enough(workers: usize, liars: usize) -> f64 {
     quantile(((n - m - supporters) / (n - m).max(1.0)).clamp(0.0, 1.0 - 1e-9))
 }
 
-/// `Φ⁻¹(p)`, not below 0, by bisection.
+/// Returns the normal quantile `Φ⁻¹(p)`, at least 0, by bisection.
 fn quantile(p: f64) -> f64 {
     let mut low = 0.0;
     let mut high = 8.0;

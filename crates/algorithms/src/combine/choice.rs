@@ -1,9 +1,9 @@
-//! The decision of a combiner, and how it is applied to a block of coordinates.
+//! The aggregation plan that a combiner produces, and its application to a block of coordinates.
 
-/// How updates are combined, coordinate by coordinate.
+/// A plan for combining updates, applied to each coordinate separately.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Choice {
-    /// `Σ a_i x_i + b · centre`.
+    /// The weighted sum `Σ a_i x_i + b · centre`.
     Weighted {
         /// Weight of each update.
         weights: Vec<f64>,
@@ -12,14 +12,14 @@ pub enum Choice {
     },
     /// The mean without the `trim` smallest and the `trim` largest values.
     Trimmed {
-        /// Values cut at each end; fewer than half.
+        /// Number of values dropped at each end. Less than half of the updates.
         trim: usize,
     },
     /// The mean of the `keep` values closest to the median of the chosen updates.
     Closest {
-        /// Indices of updates.
+        /// Indices of the chosen updates.
         chosen: Vec<usize>,
-        /// Values that are averaged.
+        /// Number of values to average.
         keep: usize,
     },
 }
@@ -37,10 +37,10 @@ impl Choice {
         Self::weighted(weights)
     }
 
-    /// Combines the same coordinates of each update, and of the centre (absent: zero), into `out`.
+    /// Combines one block of coordinates from every update, and from `centre` (zero if absent), into `out`.
     ///
     /// # Panics
-    /// If lengths differ, or the choice was made for another number of updates.
+    /// If the lengths differ, or the plan was made for a different number of updates.
     pub fn apply(&self, block: &[&[f32]], centre: Option<&[f32]>, out: &mut [f32]) {
         assert!(block.iter().all(|update| update.len() == out.len()), "combine: lengths differ");
         let mut column = Vec::with_capacity(block.len());
@@ -71,7 +71,7 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len() as f64
 }
 
-/// The mean of the `keep` neighbours in a sorted list that are closest to its median.
+/// Returns the mean of the `keep` consecutive values of `sorted` that are closest to its median.
 fn closest(sorted: &[f64], keep: usize) -> f64 {
     let trim = (sorted.len() - 1) / 2;
     let median = mean(&sorted[trim..sorted.len() - trim]);

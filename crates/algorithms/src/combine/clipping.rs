@@ -1,9 +1,9 @@
-//! Centred clipping, on weights instead of vectors: after each step `v` is a weighted mean of updates
-//! and centre.
+//! Centred clipping. After each step, `v` is a weighted mean of the updates and the centre, so the iteration
+//! tracks those weights instead of vectors.
 
 use super::{Choice, Distances};
 
-/// `v ← v + mean of (x_i − v) · min(1, radius / ‖x_i − v‖)`, from the centre.
+/// Iterates `v ← v + mean of (x_i − v) · min(1, radius / ‖x_i − v‖)`, starting from the centre.
 pub(super) fn centred(distances: &Distances, radius: f64, iterations: u32) -> Choice {
     let k = distances.updates();
     let mut weights = vec![0.0; k + 1];

@@ -1,26 +1,27 @@
-//! Squared distances between k updates and a centre, taken block by block. With weights that sum to 1,
-//! the distance from an update to a weighted mean follows from them alone, so that iterations of a
-//! robust mean need no further pass over the updates.
+//! Squared distances between k updates and a centre, accumulated block by block.
+//!
+//! The distance from an update to any weighted mean (with weights that sum to 1) follows from these
+//! distances. Iterative robust aggregators therefore need no further pass over the updates.
 
-/// Squared Euclidean distances.
+/// Pairwise squared Euclidean distances between the updates and a centre.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Distances {
     k: usize,
-    /// Row by row, `k + 1` points: the last one is the centre.
+    /// Row-major matrix over `k + 1` points. The last point is the centre.
     squares: Vec<f64>,
     norms: Vec<f64>,
 }
 
 impl Distances {
-    /// No distances yet, between k updates and a centre.
+    /// Creates zeroed distances for k updates and a centre.
     pub fn new(k: usize) -> Self {
         Self { k, squares: vec![0.0; (k + 1) * (k + 1)], norms: vec![0.0; k] }
     }
 
-    /// Takes the same coordinates of each update, and of the centre (absent: zero).
+    /// Adds one block of coordinates from every update and from `centre` (zero if absent).
     ///
     /// # Panics
-    /// If there are not k updates, or lengths differ.
+    /// If there are not k updates, or the lengths differ.
     pub fn add(&mut self, block: &[&[f32]], centre: Option<&[f32]>) {
         assert_eq!(block.len(), self.k, "distances: another number of updates");
         let zero = vec![0.0; block.first().map_or(0, |update| update.len())];
@@ -35,32 +36,32 @@ impl Distances {
         }
     }
 
-    /// Adds the squared distances over other coordinates of the same updates.
+    /// Adds squared distances that were computed over other coordinates of the same updates.
     ///
     /// # Panics
-    /// If there are not as many updates.
+    /// If the numbers of updates differ.
     pub fn merge(&mut self, other: &Self) {
         assert_eq!(other.k, self.k, "distances: another number of updates");
         self.squares.iter_mut().zip(&other.squares).for_each(|(sum, part)| *sum += part);
         self.norms.iter_mut().zip(&other.norms).for_each(|(sum, part)| *sum += part);
     }
 
-    /// How many updates there are.
+    /// Returns the number of updates.
     pub fn updates(&self) -> usize {
         self.k
     }
 
-    /// `‖x_i − x_j‖²`; the index k is the centre.
+    /// Returns `‖x_i − x_j‖²`. Index k is the centre.
     pub fn squared(&self, i: usize, j: usize) -> f64 {
         self.squares[i * (self.k + 1) + j]
     }
 
-    /// `‖x_i‖`.
+    /// Returns the norm `‖x_i‖` of update i.
     pub fn norm(&self, i: usize) -> f64 {
         self.norms[i].sqrt()
     }
 
-    /// `‖x_i − Σ a_j x_j‖` for weights of all points, the centre last, that sum to 1.
+    /// Returns `‖x_i − Σ a_j x_j‖`. `weights` has one entry per point, with the centre last, and sums to 1.
     pub(super) fn to_mean(&self, i: usize, weights: &[f64]) -> f64 {
         let mean: f64 = weights.iter().enumerate().map(|(j, a)| a * self.squared(i, j)).sum();
         let spread: f64 = weights

@@ -1,9 +1,9 @@
-//! Krum's score: the sum of the squared distances to the `k − f − 2` closest other updates. An update
-//! far from the crowd scores high, whatever it says.
+//! Krum selection. An update's score is the sum of its squared distances to the `k − f − 2` closest other
+//! updates, so outliers score high.
 
 use super::Distances;
 
-/// The `keep` updates with the lowest scores, lowest first; equal scores in order.
+/// Returns the `keep` updates with the lowest scores, lowest first. Ties go to the lower index.
 pub(super) fn best(distances: &Distances, byzantine: usize, keep: usize) -> Vec<usize> {
     let all: Vec<usize> = (0..distances.updates()).collect();
     let mut scored: Vec<(f64, usize)> =
@@ -12,7 +12,7 @@ pub(super) fn best(distances: &Distances, byzantine: usize, keep: usize) -> Vec<
     scored.into_iter().take(keep).map(|(_, i)| i).collect()
 }
 
-/// Bulyan's selection: the best update is taken out, and again from those that are left.
+/// Selects updates as Bulyan does: repeatedly removes the best update and rescores the rest.
 pub(super) fn repeated(distances: &Distances, byzantine: usize, keep: usize) -> Vec<usize> {
     let mut left: Vec<usize> = (0..distances.updates()).collect();
     let mut chosen = Vec::new();

@@ -1,12 +1,12 @@
-//! How k updates of a round become one vector: the mean, and rules that survive lying workers.
+//! Combines the k updates of a round into one vector, by a mean or a Byzantine-robust aggregator.
 //!
-//! A robust rule is two steps, so that a driver can hold k updates on disk and a block of each in
-//! memory. [`Distances`] takes the updates block by block; [`Combiner::choose`] makes a [`Choice`] of
-//! them, which is data; [`Choice::apply`] combines block by block. [`Combiner::combine`] does all of it
-//! for updates that fit into memory. Distances are Euclidean over the whole vector.
+//! Robust aggregation works in stages, so that a caller can keep the updates on disk and only one block of
+//! each in memory. [`Distances`] reads the updates block by block. [`Combiner::choose`] turns the distances
+//! into a [`Choice`], and [`Choice::apply`] combines the updates block by block. [`Combiner::combine`] runs
+//! all stages on updates that fit in memory. Distances are Euclidean over the whole vector.
 //!
-//! Updates come in the order of their workers' names, so that sums have the same bits whatever the
-//! order of arrival, and are finite: vetting comes before.
+//! Callers pass the updates sorted by worker name, so that sums are bit-identical for every arrival order.
+//! The updates must already be validated as finite.
 
 pub mod attacks;
 mod choice;
@@ -22,75 +22,76 @@ pub use distances::Distances;
 
 use serde::{Deserialize, Serialize};
 
-/// Input that a combiner needs before it can combine.
+/// The input that a combiner requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
-    /// One update after the other, each with its own norm: it folds as it comes.
+    /// One update at a time, with its norm. Updates can be accumulated as they arrive.
     Each,
-    /// All k at once, coordinate by coordinate.
+    /// All k updates at once, coordinate by coordinate.
     All,
-    /// All k at once, and their distances before that.
+    /// All k updates at once, after a pass that computes their pairwise distances.
     Distances,
 }
 
-/// How updates become one.
+/// The method that aggregates a round's updates into one.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Combiner {
-    /// Every update counts alike.
+    /// The unweighted mean.
     Mean {},
-    /// Updates count by their weights (examples).
+    /// The mean weighted by each worker's number of examples.
     WeightedMean {},
     /// The weighted mean of `x_i · min(1, bound / ‖x_i‖)` (Sun et al. 2019, "Can You Really Backdoor
     /// Federated Learning?").
     NormBounded {
-        /// Largest norm that an update keeps.
+        /// Maximum L2 norm of an update, above 0. Larger updates are scaled down to it.
         bound: f64,
     },
-    /// The median of each coordinate; of an even number the mean of the middle two (Yin et al. 2018,
-    /// arXiv:1803.01498).
+    /// The coordinate-wise median. For an even number of updates, it is the mean of the middle two values
+    /// (Yin et al. 2018, arXiv:1803.01498).
     Median {},
     /// The mean of each coordinate without its smallest and largest values (Yin et al. 2018).
     TrimmedMean {
-        /// Share that is cut at each end, at least 0 and below 0.5; rounded down to whole updates.
+        /// Fraction of the values dropped at each end, at least 0 and below 0.5. Rounded down to whole
+        /// updates.
         trim: f64,
     },
-    /// The update with the closest neighbours (Blanchard et al. 2017, arXiv:1703.02757). Needs
-    /// `2 byzantine + 3` updates.
+    /// Selects the update that is closest to its neighbours (Blanchard et al. 2017, arXiv:1703.02757).
+    /// Requires at least `2 · byzantine + 3` updates.
     Krum {
-        /// Lying workers that are expected at most.
+        /// Maximum number of Byzantine clients to tolerate.
         byzantine: usize,
     },
     /// The mean of the `keep` best updates by Krum's score (Blanchard et al. 2017).
     MultiKrum {
-        /// Lying workers that are expected at most.
+        /// Maximum number of Byzantine clients to tolerate.
         byzantine: usize,
-        /// How many are averaged; absent: all but `byzantine`.
+        /// Number of updates to average, at least 1. Default: the number of updates minus `byzantine`.
         #[serde(default)]
         keep: Option<usize>,
     },
-    /// Repeated Krum, then in each coordinate the mean of the values closest to the median (El Mhamdi
-    /// et al. 2018, arXiv:1802.07927). Needs `4 byzantine + 3` updates.
+    /// Selects updates by repeated Krum, then averages the values closest to the median in each coordinate
+    /// (El Mhamdi et al. 2018, arXiv:1802.07927). Requires at least `4 · byzantine + 3` updates.
     Bulyan {
-        /// Lying workers that are expected at most.
+        /// Maximum number of Byzantine clients to tolerate.
         byzantine: usize,
     },
-    /// The point with the least weighted sum of distances, by smoothed Weiszfeld steps (Pillutla et al.
-    /// 2022, RFA, arXiv:1912.13445).
+    /// The point that minimises the weighted sum of distances to the updates, found by smoothed Weiszfeld
+    /// iterations (Pillutla et al. 2022, RFA, arXiv:1912.13445).
     GeometricMedian {
-        /// Steps; RFA uses 3.
+        /// Number of Weiszfeld iterations, from 1 to 1000. Default: 8. The RFA paper uses 3.
         #[serde(default = "default_weiszfeld")]
         iterations: u32,
-        /// Distances below this count as this, above 0.
+        /// Lower bound applied to distances, above 0. Default: 1e-6.
         #[serde(default = "default_smoothing")]
         smoothing: f64,
     },
-    /// `v ← v + mean of (x_i − v) · min(1, radius / ‖x_i − v‖)`, from the last aggregate (Karimireddy et
-    /// al. 2021, arXiv:2012.10333).
+    /// Iterates `v ← v + mean of (x_i − v) · min(1, radius / ‖x_i − v‖)`, starting from the previous
+    /// aggregate (Karimireddy et al. 2021, arXiv:2012.10333).
     CentredClipping {
         /// Clipping radius τ, above 0.
         radius: f64,
-        /// Steps.
+        /// Number of clipping iterations, from 1 to 1000. Default: 3.
         #[serde(default = "default_clippings")]
         iterations: u32,
     },
@@ -106,36 +107,36 @@ fn default_clippings() -> u32 {
     3
 }
 
-/// Why updates cannot be combined.
+/// An error from configuring a combiner or combining updates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CombineError {
-    /// Too few for what the combiner promises.
-    #[error("`{combiner}` needs at least {needed} updates, there are {got}")]
+    /// There are too few updates for the combiner's robustness guarantee.
+    #[error("`{combiner}` needs at least {needed} updates, but got {got}")]
     TooFew {
-        /// The combiner.
+        /// Name of the combiner.
         combiner: &'static str,
-        /// Updates that it needs.
+        /// Minimum number of updates.
         needed: usize,
-        /// Updates that there are.
+        /// Actual number of updates.
         got: usize,
     },
-    /// A key is out of its range.
+    /// A setting is out of range.
     #[error("`{key}` is {value}, expected {expected}")]
     Range {
-        /// The key.
+        /// Name of the setting.
         key: &'static str,
-        /// The value given.
+        /// The configured value.
         value: String,
-        /// The values allowed.
+        /// Description of the allowed values.
         expected: &'static str,
     },
-    /// Updates and weights do not fit together.
+    /// The updates have different lengths, or the weights are invalid.
     #[error("{0}")]
     Shape(String),
 }
 
 impl Combiner {
-    /// Input that it needs before it can combine.
+    /// Returns the input that this combiner requires.
     pub fn needs(&self) -> Needs {
         match self {
             Self::Mean {} | Self::WeightedMean {} | Self::NormBounded { .. } => Needs::Each,
@@ -148,7 +149,7 @@ impl Combiner {
         }
     }
 
-    /// Updates that it needs at least.
+    /// Returns the minimum number of updates.
     pub fn needed(&self) -> usize {
         match *self {
             Self::Krum { byzantine } | Self::MultiKrum { byzantine, .. } => {
@@ -159,10 +160,10 @@ impl Combiner {
         }
     }
 
-    /// Checks the range of every key.
+    /// Validates the range of every setting.
     ///
     /// # Errors
-    /// [`CombineError::Range`] names the key.
+    /// [`CombineError::Range`] names the invalid key.
     pub fn check(&self) -> Result<(), CombineError> {
         let above_0 = |key, value: f64| {
             let holds = value.is_finite() && value > 0.0;
@@ -187,7 +188,8 @@ impl Combiner {
         }
     }
 
-    /// The factor on an update of that norm, for combiners that fold ([`Needs::Each`]); 1 for others.
+    /// Returns the clipping factor for an update with this norm. Only streaming combiners ([`Needs::Each`])
+    /// use it, and it is 1 for the others.
     pub fn factor(&self, norm: f64) -> f64 {
         match *self {
             Self::NormBounded { bound } if norm > bound => bound / norm,
@@ -195,7 +197,7 @@ impl Combiner {
         }
     }
 
-    /// The factor ([`Self::factor`]) on the update `x`.
+    /// Returns the clipping factor ([`Self::factor`]) for the update `x`.
     pub fn factor_of(&self, x: &[f32]) -> f64 {
         match self {
             Self::NormBounded { .. } => self.factor(crate::local::norm(x)),
@@ -203,17 +205,20 @@ impl Combiner {
         }
     }
 
-    /// How the updates are to be combined, from their weights and distances. Only
-    /// [`Needs::Distances`] and [`Combiner::NormBounded`] look at distances.
+    /// Computes the plan for combining updates from their weights and distances. Only [`Needs::Distances`]
+    /// combiners and [`Combiner::NormBounded`] read the distances.
     ///
     /// # Errors
-    /// If there are too few updates, or as many weights as distances are not given.
+    /// If there are too few updates, or `weights` does not hold one finite, positive weight per update.
     pub fn choose(&self, weights: &[f64], distances: &Distances) -> Result<Choice, CombineError> {
         let k = weights.len();
         self.check()?;
         enough("updates", 1, k)?;
         if distances.updates() != k || weights.iter().any(|weight| !(weight.is_finite() && *weight > 0.0)) {
-            let detail = format!("{k} weights for {} updates, all finite and above 0", distances.updates());
+            let detail = format!(
+                "got {k} weights for {} updates, expected one finite weight above 0 per update",
+                distances.updates()
+            );
             return Err(CombineError::Shape(detail));
         }
         let even = vec![1.0 / k as f64; k];
@@ -249,11 +254,11 @@ impl Combiner {
         })
     }
 
-    /// Combines updates that are in memory. `centre` is the last aggregate, for
-    /// [`Combiner::CentredClipping`]; absent: zero.
+    /// Combines updates that are in memory. `centre` is the previous aggregate (zero if absent), which
+    /// [`Combiner::CentredClipping`] starts from.
     ///
     /// # Errors
-    /// As for [`Self::choose`], and if lengths differ.
+    /// As for [`Self::choose`], and if the lengths differ.
     pub fn combine(
         &self,
         updates: &[&[f32]],
@@ -263,7 +268,9 @@ impl Combiner {
         let length = updates.first().map_or(0, |update| update.len());
         let others = updates.iter().copied().chain(centre);
         if let Some(other) = others.map(<[f32]>::len).find(|other| *other != length) {
-            return Err(CombineError::Shape(format!("updates of {length} and {other} scalars")));
+            return Err(CombineError::Shape(format!(
+                "updates differ in length: {length} and {other} elements"
+            )));
         }
         let mut distances = Distances::new(updates.len());
         if self.needs() == Needs::Distances || matches!(self, Self::NormBounded { .. }) {

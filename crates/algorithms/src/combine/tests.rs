@@ -1,4 +1,4 @@
-//! Combiners against hand-made numbers, against each other, and against attackers.
+//! Tests the combiners against worked examples, against each other and under attack.
 
 use super::{attacks::Attack, *};
 use crate::seed;
@@ -13,7 +13,7 @@ fn column(values: &[f32]) -> Vec<Vec<f32>> {
     values.iter().map(|v| vec![*v]).collect()
 }
 
-/// One of each, for k honest-looking updates.
+/// Returns one combiner of each kind.
 fn all() -> Vec<Combiner> {
     vec![
         Combiner::Mean {},
@@ -38,17 +38,17 @@ fn values_by_hand() {
     assert_eq!(of(Combiner::TrimmedMean { trim: 0.2 }), 3.0);
     assert_eq!(of(Combiner::TrimmedMean { trim: 0.1 }), 22.0);
     assert_eq!(of(Combiner::NormBounded { bound: 5.0 }), 3.0);
-    // f = 1: two neighbours; 2 has 1 + 1, as has 3, and comes first.
+    // With f = 1 the score sums two neighbours. The values 2 and 3 both score 1 + 1, and 2 comes first.
     assert_eq!(of(Combiner::Krum { byzantine: 1 }), 2.0);
     assert_eq!(of(Combiner::MultiKrum { byzantine: 1, keep: Some(2) }), 2.5);
     assert_eq!(of(Combiner::MultiKrum { byzantine: 1, keep: None }), 2.5);
-    // On a line the geometric median is the median.
+    // In one dimension the geometric median equals the median.
     assert!((of(Combiner::GeometricMedian { iterations: 200, smoothing: 1e-9 }) - 3.0).abs() < 1e-3);
     assert_eq!(combine(Combiner::Median {}, &column(&[4.0, 1.0, 3.0, 2.0])).unwrap(), [2.5]);
-    // One step from 0 with radius 1: each pulls by at most 1.
+    // One step from 0 with radius 1 clips each update's contribution to at most 1.
     let step = Combiner::CentredClipping { radius: 1.0, iterations: 1 };
     assert!((combine(step, &column(&[0.5, 3.0, -8.0, 100.0])).unwrap()[0] - 0.375).abs() < 1e-6);
-    // f = 1, k = 7: five are chosen, and in them three around the median.
+    // With f = 1 and k = 7, Bulyan selects five updates and averages the three nearest their median.
     let seven = column(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 1e6]);
     let bulyan = combine(Combiner::Bulyan { byzantine: 1 }, &seven).unwrap()[0];
     assert!((2.0..=5.0).contains(&bulyan), "{bulyan}");
@@ -102,7 +102,7 @@ fn keys_are_those_of_a_file() {
     assert!(serde_json::from_str::<Combiner>(r#"{"kind":"median","trim":1}"#).is_err());
 }
 
-/// 20 workers around (1, …, 1), of which the last `liars` lie.
+/// Returns 20 updates near (1, …, 1), of which the last `liars` are forged.
 fn attacked(attack: Attack, liars: usize) -> Vec<Vec<f32>> {
     let noise = |i: u64, k: u64| seed::unit(seed::derive(3, "noise", &[i, k])) as f32 - 0.5;
     let own = |i: u64| (0..40).map(|k| 1.0 + noise(i, k)).collect::<Vec<f32>>();
@@ -112,7 +112,7 @@ fn attacked(attack: Attack, liars: usize) -> Vec<Vec<f32>> {
     honest.iter().cloned().chain(forged.collect::<Vec<_>>()).collect()
 }
 
-/// Distance from (1, …, 1), per coordinate.
+/// Returns the root-mean-square distance of the aggregate from (1, …, 1).
 fn error(combiner: Combiner, updates: &[Vec<f32>]) -> f64 {
     let got = combine(combiner, updates).unwrap();
     (got.iter().map(|v| f64::from(v - 1.0) * f64::from(v - 1.0)).sum::<f64>() / 40.0).sqrt()
@@ -148,7 +148,7 @@ fn robust_combiners_survive_what_the_mean_does_not() {
 #[test]
 fn a_little_is_enough_hides_in_the_spread() {
     let updates = attacked(Attack::Alie { z: Some(1.0) }, 4);
-    // Every coordinate of the lie lies within the honest ones', and still it moves the median.
+    // Every coordinate of the forged update is within the honest range, yet it shifts the median.
     for k in 0..40 {
         let column = || updates[..16].iter().map(|update| update[k]);
         let (low, high) = (column().fold(f32::MAX, f32::min), column().fold(f32::MIN, f32::max));

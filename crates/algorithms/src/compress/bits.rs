@@ -1,8 +1,9 @@
-//! Reading what a compressor wrote: every read is checked, nothing is allocated by a declared length.
+//! Byte and bit helpers for the compressors. Every read is bounds-checked, and no allocation trusts a
+//! declared length.
 
 use super::CompressError;
 
-/// The bytes that are left.
+/// A cursor over the unread bytes.
 pub(super) struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
@@ -12,7 +13,7 @@ impl<'a> Input<'a> {
 
     pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], CompressError> {
         let Some((taken, rest)) = self.0.split_at_checked(count) else {
-            let detail = format!("{} bytes are left, {count} were expected", self.0.len());
+            let detail = format!("the data is truncated: {} bytes are left, expected {count}", self.0.len());
             return Err(CompressError::Bytes(detail));
         };
         self.0 = rest;
@@ -36,11 +37,11 @@ impl<'a> Input<'a> {
         if self.0.is_empty() {
             return Ok(());
         }
-        Err(CompressError::Bytes(format!("{} bytes too many", self.0.len())))
+        Err(CompressError::Bytes(format!("{} unexpected trailing bytes", self.0.len())))
     }
 }
 
-/// One bit for each flag, the lowest first.
+/// Appends one bit per flag to `out`, least significant bit first.
 pub(super) fn pack(flags: impl IntoIterator<Item = bool>, out: &mut Vec<u8>) {
     for (at, flag) in flags.into_iter().enumerate() {
         if at % 8 == 0 {
@@ -52,7 +53,7 @@ pub(super) fn pack(flags: impl IntoIterator<Item = bool>, out: &mut Vec<u8>) {
     }
 }
 
-/// The flag at that place.
+/// Returns the flag at bit index `at`.
 pub(super) fn flag(bytes: &[u8], at: usize) -> bool {
     bytes[at / 8] >> (at % 8) & 1 == 1
 }

@@ -1,23 +1,23 @@
-//! Error feedback: the loss of a compression is added to the next update.
+//! Error feedback: the compression error of one update is added to the next update.
 
 use super::{CompressError, Compressor, Matrix};
 
-/// An update that is to be sent, what is kept for the next one, and what the other side will read.
+/// A compressed update with its decoded value and its compression error.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Feedback {
-    /// Bytes that are sent.
+    /// The encoded bytes to send.
     pub bytes: Vec<u8>,
-    /// The update as both sides use it for client and server state.
+    /// The decoded update, which both the client state and the server state must use.
     pub decoded: Vec<f32>,
-    /// The loss of the compression: client state, to be kept once the round is confirmed.
+    /// The compression error. The worker stores it as client state once the round is confirmed.
     pub residual: Vec<f32>,
 }
 
 impl Feedback {
-    /// Compresses `x + residual` (absent: zero). `residual` is of the last confirmed round.
+    /// Compresses `x + residual`. `residual` comes from the last confirmed round and is zero if absent.
     ///
     /// # Errors
-    /// As for [`Compressor::encode`], and if the residual has another length.
+    /// As for [`Compressor::encode`], and if the residual has a different length.
     pub fn compress(
         compressor: Compressor,
         x: &[f32],
@@ -28,7 +28,7 @@ impl Feedback {
         let mut wanted = x.to_vec();
         if let Some(residual) = residual {
             if residual.len() != x.len() {
-                let detail = format!("a residual of {} scalars for {}", residual.len(), x.len());
+                let detail = format!("the residual has {} elements, expected {}", residual.len(), x.len());
                 return Err(CompressError::Bytes(detail));
             }
             crate::axpy(&mut wanted, 1.0, residual);

@@ -1,13 +1,14 @@
-//! Sixteen bits for a number, rounded to the nearest, ties to even.
+//! Conversions between `f32` and the 16-bit formats binary16 and bfloat16, rounding to nearest with ties to
+//! even.
 
-/// The largest finite half.
+/// The largest finite binary16 value.
 const HALF_MAX: f32 = 65_504.0;
 
-/// IEEE 754 binary16 of a finite number; saturates.
+/// Converts a finite number to IEEE 754 binary16, saturating on overflow.
 pub(super) fn to_f16(x: f32) -> u16 {
     let sign = ((x.to_bits() >> 16) & 0x8000) as u16;
     let x = x.abs().min(HALF_MAX);
-    // Below the smallest normal half the quantum is fixed: adding 2^-1 rounds to multiples of 2^-24.
+    // Subnormal values have a fixed spacing. Adding 2^-1 rounds to multiples of 2^-24.
     if x < 6.103_515_6e-5 {
         return sign | ((x + 0.5).to_bits() - 0.5_f32.to_bits()) as u16;
     }
@@ -16,7 +17,7 @@ pub(super) fn to_f16(x: f32) -> u16 {
     sign | ((rounded >> 13) as u16).wrapping_sub(112 << 10).min(0x7BFF)
 }
 
-/// The number that a half stands for.
+/// Converts a binary16 value to `f32`.
 pub(super) fn from_f16(half: u16) -> f32 {
     let sign = u32::from(half & 0x8000) << 16;
     let magnitude = u32::from(half & 0x7FFF);
@@ -28,7 +29,7 @@ pub(super) fn from_f16(half: u16) -> f32 {
     f32::from_bits(sign | value)
 }
 
-/// bfloat16 of a finite number.
+/// Converts a finite number to bfloat16.
 pub(super) fn to_bf16(x: f32) -> u16 {
     let bits = x.to_bits();
     let rounded = ((bits + 0x7FFF + ((bits >> 16) & 1)) >> 16) as u16;
@@ -36,7 +37,7 @@ pub(super) fn to_bf16(x: f32) -> u16 {
     if rounded & 0x7FFF == 0x7F80 { rounded - 1 } else { rounded }
 }
 
-/// The number that a bfloat16 stands for.
+/// Converts a bfloat16 value to `f32`.
 pub(super) fn from_bf16(upper: u16) -> f32 {
     f32::from_bits(u32::from(upper) << 16)
 }

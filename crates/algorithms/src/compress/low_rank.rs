@@ -1,5 +1,5 @@
-//! Two thin factors for a matrix. One power iteration from a drawn start: `P = M Q₀`, orthonormal, then
-//! `Q = Mᵀ P`; `P Qᵀ` is M projected onto the span of P.
+//! Low-rank compression of a matrix M by one power iteration from a random start. It computes `P = M Q₀`,
+//! orthonormalises P and sets `Q = Mᵀ P`. `P Qᵀ` is then the projection of M onto the span of P.
 
 use super::{
     CompressError, Matrix,
@@ -7,7 +7,7 @@ use super::{
 };
 use crate::seed;
 
-/// Whether factors are smaller than the matrix.
+/// Returns whether the two factors are smaller than the matrix.
 fn is_factored(matrix: Matrix, rank: usize) -> bool {
     rank.saturating_mul(matrix.rows.saturating_add(matrix.columns)) < matrix.rows * matrix.columns
 }
@@ -60,7 +60,7 @@ pub(super) fn decode(
     Ok(x)
 }
 
-/// P (rows × rank) and Q (columns × rank), row by row.
+/// Returns P (rows × rank) and Q (columns × rank) in row-major order.
 fn factors(m: &[f32], matrix: Matrix, rank: usize, key: u64) -> (Vec<f64>, Vec<f64>) {
     let Matrix { rows, columns } = matrix;
     let mut q: Vec<f64> =
@@ -81,7 +81,7 @@ fn factors(m: &[f32], matrix: Matrix, rank: usize, key: u64) -> (Vec<f64>, Vec<f
     (p, q)
 }
 
-/// Modified Gram-Schmidt over columns; a column that depends on those before it becomes zero.
+/// Orthonormalises the columns by modified Gram-Schmidt. A linearly dependent column becomes zero.
 fn orthonormalise(p: &mut [f64], rank: usize) {
     for column in 0..rank {
         let before: f64 = p.chunks(rank).map(|row| row[column] * row[column]).sum();

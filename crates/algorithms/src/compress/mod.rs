@@ -1,12 +1,12 @@
-//! Updates in fewer bytes, and the error that this makes, given back.
+//! Lossy compression of updates, with error feedback.
 //!
-//! [`Compressor::encode`] makes bytes, [`Compressor::decode`] makes a vector of them; both sides of an
-//! algorithm use the *decoded* vector, or client state and server state would drift apart.
-//! [`Feedback`] adds what was lost to the next update (Seide et al. 2014; Karimireddy et al. 2019,
-//! arXiv:1901.09847), without which biased compressors (top-k, N:M, sign, low rank) do not converge.
+//! [`Compressor::encode`] turns a vector into bytes and [`Compressor::decode`] reverses it. The worker and
+//! the server must both use the *decoded* vector, or their states would drift apart. [`Feedback`] adds the
+//! compression error to the next update (Seide et al. 2014; Karimireddy et al. 2019, arXiv:1901.09847).
+//! Biased compressors (top-k, N:M, sign, low rank) do not converge without it.
 //!
-//! Everything is a function of the vector and a seed: a retry sends the same bytes. Bytes that do not
-//! decode are an error, never a panic.
+//! Encoding is a pure function of the vector and a seed, so a retry sends the same bytes. Malformed bytes
+//! cause an error, never a panic.
 
 mod bits;
 mod feedback;
@@ -25,63 +25,65 @@ pub use packing::{Packed, Packing};
 use crate::seed;
 use serde::{Deserialize, Serialize};
 
-/// How a vector is made smaller. Sizes are for d scalars; a plain vector has 4 d bytes.
+/// The method that compresses an update. Sizes are given for d parameters, which take 4 d bytes uncompressed.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Compressor {
-    /// Nothing is lost: 4 d bytes.
+    /// No compression: 4 d bytes.
     None {},
-    /// IEEE half precision, to nearest even; beyond ±65,504 it saturates. 2 d bytes.
+    /// IEEE half precision, rounded to nearest even and saturating at ±65,504. Takes 2 d bytes.
     F16 {},
-    /// The upper half of an `f32`, to nearest even. 2 d bytes.
+    /// The bfloat16 format (the upper half of a 32-bit float), rounded to nearest even. Takes 2 d bytes.
     Bf16 {},
-    /// Integers −127 … 127 times a scale for each block, stochastically rounded: unbiased (Alistarh et
-    /// al. 2017, QSGD, arXiv:1610.02132). d + 4 ⌈d/block⌉ bytes.
+    /// Unbiased stochastic quantisation to integers from −127 to 127, with one scale per block (Alistarh et
+    /// al. 2017, QSGD, arXiv:1610.02132). Takes d + 4 ⌈d/block⌉ bytes.
     Int8 {
-        /// Scalars that share a scale.
+        /// Number of values that share a scale, from 1 to 1048576. Default: 256.
         #[serde(default = "default_block")]
         block: usize,
     },
-    /// Integers −7 … 7, otherwise as `int8`. d/2 + 4 ⌈d/block⌉ bytes.
+    /// Like `int8`, with integers from −7 to 7. Takes d/2 + 4 ⌈d/block⌉ bytes.
     Int4 {
-        /// Scalars that share a scale.
+        /// Number of values that share a scale, from 1 to 1048576. Default: 256.
         #[serde(default = "default_block")]
         block: usize,
     },
-    /// The ⌈ratio d⌉ largest magnitudes, exactly. 4 k bytes, and positions as a list or a map, whichever
-    /// is smaller: at most d/8.
+    /// Sends the k = ⌈ratio · d⌉ values of largest magnitude at full precision. Takes 4 k bytes, plus at most
+    /// d/8 for their positions (an index list or a bitmap, whichever is smaller).
     TopK {
-        /// Share that is kept, above 0 and at most 1.
+        /// Fraction of the values to send, above 0 and at most 1.
         ratio: f64,
     },
-    /// ⌈ratio d⌉ places drawn by the seed, exactly. 4 k + 8 bytes: positions are not sent.
+    /// Sends k = ⌈ratio · d⌉ randomly chosen values at full precision. Takes 4 k + 8 bytes, because a seed
+    /// determines the positions.
     RandomK {
-        /// Share that is kept, above 0 and at most 1.
+        /// Fraction of the values to send, above 0 and at most 1.
         ratio: f64,
-        /// Multiplies by d/k, so that the expectation is right; not with error feedback.
+        /// Multiplies the values by d/k to make the result unbiased. Do not combine with error feedback.
+        /// Default: false.
         #[serde(default)]
         unbiased: bool,
     },
-    /// The `keep` largest magnitudes of every `group` neighbours, exactly: 4 keep bytes and group bits
-    /// for each group; no sort over d.
+    /// N:M sparsity: sends the `keep` largest magnitudes of every `group` consecutive values at full
+    /// precision. Each group takes 4 · `keep` bytes and `group` bits. It avoids sorting the whole vector.
     NOfM {
-        /// N.
+        /// Number of values sent per group (N), from 1 to `group`.
         keep: usize,
-        /// M, at most 64.
+        /// Group size (M), from 1 to 64.
         group: usize,
     },
-    /// Signs, times the mean magnitude of each block (Bernstein et al. 2018, arXiv:1802.04434, scaled as
-    /// by Karimireddy et al. 2019). d/8 + 4 ⌈d/block⌉ bytes.
+    /// Sends the sign of each value and the mean magnitude of each block (Bernstein et al. 2018,
+    /// arXiv:1802.04434, with the scaling of Karimireddy et al. 2019). Takes d/8 + 4 ⌈d/block⌉ bytes.
     Sign {
-        /// Scalars that share a magnitude.
+        /// Number of values that share a magnitude, from 1 to 1048576. Default: 256.
         #[serde(default = "default_block")]
         block: usize,
     },
-    /// `P Qᵀ` for each matrix, by one power iteration from a drawn Q (Vogels, Karimireddy and Jaggi 2019,
-    /// PowerSGD, arXiv:1905.13727); what it would not make smaller goes as it is. 4 rank (rows + columns)
-    /// bytes a matrix.
+    /// Approximates each matrix as `P Qᵀ` by one power iteration from a random Q (Vogels, Karimireddy and
+    /// Jaggi 2019, PowerSGD, arXiv:1905.13727). Takes 4 · rank · (rows + columns) bytes per matrix. A matrix
+    /// that would not shrink is sent uncompressed.
     LowRank {
-        /// Rank of the factors, at least 1.
+        /// Rank of the factors, from 1 to 1024.
         rank: usize,
     },
 }
@@ -90,56 +92,56 @@ fn default_block() -> usize {
     256
 }
 
-/// The seed from which a worker's compression draws. Workers of one name draw alike.
+/// Derives a worker's compression seed from the run's seed. Workers with the same name get the same seed.
 pub fn packing_seed(run: u64, worker: &str) -> u64 {
     seed::derive(run, "compression", &[seed::word(worker)])
 }
 
-/// The seed of one vector of an upload, from that of its worker.
+/// Derives the seed for one vector of an upload from the worker's compression seed.
 pub fn vector_seed(worker: u64, round: u64, name: &str) -> u64 {
     seed::derive(worker, "update", &[round, seed::word(name)])
 }
 
-/// A tensor of a vector, as a matrix: the first dimension, and all others.
+/// The shape of a tensor viewed as a matrix: its first dimension by all the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Matrix {
     /// The first dimension.
     pub rows: usize,
-    /// The product of the others.
+    /// The product of the remaining dimensions.
     pub columns: usize,
 }
 
-/// Why something cannot be compressed, or bytes are no vector.
+/// An error from configuring a compressor, encoding or decoding.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CompressError {
-    /// A key is out of its range.
+    /// A setting is out of range.
     #[error("`{key}` is {value}, expected {expected}")]
     Range {
-        /// The key.
+        /// Name of the setting.
         key: &'static str,
-        /// The value given.
+        /// The configured value.
         value: String,
-        /// The values allowed.
+        /// Description of the allowed values.
         expected: &'static str,
     },
-    /// The matrices do not make up the vector.
-    #[error("matrices of {matrices} scalars, the vector has {vector}")]
+    /// The matrix sizes do not add up to the vector's length.
+    #[error("the matrices have {matrices} elements in total, but the vector has {vector}")]
     Layout {
-        /// Scalars in all matrices.
+        /// Total number of elements in the matrices.
         matrices: usize,
-        /// Scalars in the vector.
+        /// Number of elements in the vector.
         vector: usize,
     },
-    /// These bytes were not made by this compressor for this length.
+    /// The bytes are not a valid encoding for this compressor and length.
     #[error("{0}")]
     Bytes(String),
 }
 
 impl Compressor {
-    /// Checks the range of every key.
+    /// Validates the range of every setting.
     ///
     /// # Errors
-    /// [`CompressError::Range`] names the key.
+    /// [`CompressError::Range`] names the invalid key.
     pub fn check(&self) -> Result<(), CompressError> {
         match *self {
             Self::Int8 { block } | Self::Int4 { block } | Self::Sign { block } => {
@@ -157,11 +159,11 @@ impl Compressor {
         }
     }
 
-    /// The bytes of finite values. `matrices` lie end to end in `x` (they matter to `low-rank` alone);
-    /// `seed` is of this upload alone.
+    /// Encodes the finite values `x`. `matrices` gives the shapes of the tensors concatenated in `x`, and
+    /// only `low-rank` uses it. `seed` must be unique to this upload.
     ///
     /// # Errors
-    /// If a key or the layout is wrong.
+    /// If a setting or the layout is invalid.
     pub fn encode(&self, x: &[f32], matrices: &[Matrix], seed: u64) -> Result<Vec<u8>, CompressError> {
         self.check()?;
         Ok(match *self {
@@ -184,7 +186,7 @@ impl Compressor {
         })
     }
 
-    /// Bytes of any vector of d scalars; the keys and the layout are right.
+    /// Returns the encoded size in bytes of any vector of d elements. Assumes valid settings and layout.
     pub fn size(&self, matrices: &[Matrix], d: usize) -> usize {
         match *self {
             Self::None {} => 4 * d,
@@ -199,10 +201,10 @@ impl Compressor {
         }
     }
 
-    /// The vector of d scalars that the bytes stand for.
+    /// Decodes `bytes` into a vector of d elements.
     ///
     /// # Errors
-    /// If a key or the layout is wrong, or the bytes are not this compressor's.
+    /// If a setting or the layout is invalid, or the bytes are not an encoding by this compressor.
     pub fn decode(&self, bytes: &[u8], matrices: &[Matrix], d: usize) -> Result<Vec<f32>, CompressError> {
         self.check()?;
         let mut input = bits::Input::new(bytes);
@@ -226,7 +228,7 @@ impl Compressor {
     }
 }
 
-/// ⌈ratio d⌉, at least 1 if there is anything.
+/// Returns ⌈ratio · d⌉, which is at least 1 unless d is 0.
 fn kept(ratio: f64, d: usize) -> usize {
     ((ratio * d as f64).ceil() as usize).clamp(d.min(1), d)
 }

@@ -1,40 +1,40 @@
-//! A whole upload as it travels when it is compressed, or when parts of the model are a worker's own.
+//! The wire encoding of a whole upload, for runs that use compression or personal layers.
 //!
-//! Vectors of the model's length go through the compressor, without what is personal; scalars and the model's
-//! buffers as they are. Each becomes a number of four-byte words that follows from the run alone, zero-padded: what is
-//! announced, received and vetted by length stays what it is without compression. Nothing is read as a number before it
-//! was unpacked.
+//! Model-sized vectors are compressed after their personal layers are removed. Scalars and model buffers are
+//! sent unchanged. Each vector is zero-padded to a number of four-byte words that depends only on the run's
+//! settings, so uploads are announced, received and validated by length just as without compression. The
+//! words must be decoded before they are read as numbers.
 
 use super::{CompressError, Compressor, Feedback, Matrix, kept, sparse};
 use crate::{buffered::BUFFERS, personal::Own};
 
-/// How the uploads of one run are compressed.
+/// The encoder and decoder for the uploads of one run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Packing {
     compressor: Compressor,
     feedback: bool,
-    /// Tensors that travel, as matrices.
+    /// Matrix shapes of the tensors that are sent.
     matrices: Vec<Matrix>,
-    /// Scalars of the model.
+    /// Number of model parameters.
     length: usize,
-    /// Scalars of the model that travel.
+    /// Number of model parameters that are sent.
     travelling: usize,
     own: Option<Own>,
     shapes: Vec<(&'static str, usize)>,
 }
 
-/// One vector, ready to be sent.
+/// One encoded vector, ready to be sent.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Packed {
-    /// Words that are sent.
+    /// The encoded bytes, stored as four-byte words.
     pub words: Vec<f32>,
-    /// The vector as both sides use it for client and server state.
+    /// The decoded vector, which both the client state and the server state must use.
     pub decoded: Vec<f32>,
-    /// The loss of the compression, where it is to be given back: client state.
+    /// The compression error to store as client state, if error feedback applies.
     pub residual: Option<Vec<f32>>,
 }
 
-/// Error feedback: whether a vector's loss is added to the next update, and its loss in the last one.
+/// Whether error feedback applies to a vector, and its residual from the previous round.
 #[derive(Clone, Copy)]
 struct ErrorFeedback<'a> {
     given_back: bool,
@@ -42,11 +42,11 @@ struct ErrorFeedback<'a> {
 }
 
 impl Packing {
-    /// The packing for uploads of these vectors (`Algorithm::upload`) and a model of these tensors, each by
-    /// its dimensions. `feedback`: whether what was lost is added to the next update.
+    /// Creates the codec for uploads with the vectors `shapes` (see `Algorithm::upload`) and a model with the
+    /// tensor dimensions `tensors`. `feedback` enables error feedback.
     ///
     /// # Errors
-    /// If a key of the compressor is out of its range.
+    /// If a compressor setting is out of range.
     pub fn for_uploads(
         compressor: Compressor,
         feedback: bool,
@@ -63,8 +63,7 @@ impl Packing {
         Ok(Self { compressor, feedback, matrices, length, travelling: length, own: None, shapes })
     }
 
-    /// The packing for a model of which these tensors are a worker's own: they do not travel, and read as
-    /// zero.
+    /// Excludes the personal tensors `own` from uploads. They are not sent and decode as zero.
     #[must_use]
     pub fn without(mut self, own: Own) -> Self {
         let mut start = 0;
@@ -77,23 +76,23 @@ impl Packing {
         Self { own: Some(own), ..self }
     }
 
-    /// Names and lengths, in words, of what travels.
+    /// Returns the name and encoded length, in four-byte words, of each vector that is sent.
     pub fn wire(&self) -> Vec<(&'static str, usize)> {
         self.shapes.iter().map(|&(name, length)| (name, self.size(name, length).div_ceil(4))).collect()
     }
 
-    /// Packs a vector of the upload; `residual` is of the last confirmed round, `seed` of this upload and
-    /// vector alone.
+    /// Encodes one vector of an upload. `residual` comes from the last confirmed round, and `seed` must be
+    /// unique to this upload and vector.
     ///
     /// # Errors
-    /// If the vector or the residual has another length than the run's.
+    /// If the vector or the residual does not have the length that the run expects.
     pub fn pack(&self, x: &[f32], residual: Option<&[f32]>, seed: u64) -> Result<Packed, CompressError> {
         let (compressor, own) = self.of("", x.len());
         let given_back = self.feedback && x.len() == self.length;
         let residual = residual.filter(|_| given_back);
         if let Some(own) = own {
             if let Some(residual) = residual.filter(|residual| residual.len() != x.len()) {
-                let detail = format!("a residual of {} scalars for {}", residual.len(), x.len());
+                let detail = format!("the residual has {} elements, expected {}", residual.len(), x.len());
                 return Err(CompressError::Bytes(detail));
             }
             let residual = residual.map(|residual| own.gather(residual));
@@ -127,10 +126,10 @@ impl Packing {
         Ok(Packed { words, decoded: sent.decoded, residual: given_back.then_some(sent.residual) })
     }
 
-    /// The vectors of an upload, end to end, from what travelled.
+    /// Decodes an upload and returns its vectors concatenated.
     ///
     /// # Errors
-    /// If the words are not what this compressor makes of such an upload.
+    /// If `words` is not a valid encoding for this compressor and upload layout.
     pub fn unpack(&self, words: &[f32]) -> Result<Vec<f32>, CompressError> {
         let mut rest = words;
         let mut values = Vec::new();
@@ -157,22 +156,22 @@ impl Packing {
                 (_, None) => read(part)?,
                 (_, Some(own)) => own.spread(&read(part)?),
             };
-            // One vector is the usual case: it is not copied.
+            // Most uploads have one vector, which this avoids copying.
             if values.is_empty() { values = decoded } else { values.extend_from_slice(&decoded) }
         }
         if rest.is_empty() {
             Ok(values)
         } else {
-            Err(CompressError::Bytes(format!("{} words too many", rest.len())))
+            Err(CompressError::Bytes(format!("{} unexpected trailing words", rest.len())))
         }
     }
 
-    /// Tells parameters of the model from its buffers and from vectors of other lengths.
+    /// Returns whether a vector holds model parameters, as opposed to buffers or a vector of another length.
     fn is_of_model(&self, name: &str, length: usize) -> bool {
         name != BUFFERS && length == self.length
     }
 
-    /// How a vector of the upload travels, and which of its parts do not.
+    /// Returns the compressor for a vector of the upload, and the personal tensors to leave out of it.
     fn of(&self, name: &str, length: usize) -> (Compressor, Option<&Own>) {
         if self.is_of_model(name, length) {
             (self.compressor, self.own.as_ref())
@@ -181,29 +180,30 @@ impl Packing {
         }
     }
 
-    /// Scalars of a vector of the upload that travel.
+    /// Returns how many elements of a vector are sent.
     fn scalars(&self, name: &str, length: usize) -> usize {
         if self.is_of_model(name, length) { self.travelling } else { length }
     }
 
-    /// Bytes of a vector of the upload on its way.
+    /// Returns the encoded size of a vector in bytes.
     fn size(&self, name: &str, length: usize) -> usize {
         self.of(name, length).0.size(&self.matrices, self.scalars(name, length))
     }
 }
 
-/// Uploads of which all workers keep the same places, drawn by a common seed: what is left of them adds up as it is.
+/// Support for random-k uploads in which all workers keep the same positions, sampled from a common seed. The
+/// kept values can be summed without decoding.
 impl Packing {
-    /// Names and lengths of what is left of the vectors.
+    /// Returns the name of each vector and the number of values kept from it.
     pub fn left(&self) -> Vec<(&'static str, usize)> {
         let left = |&(name, length)| (name, self.drawn(name, length).unwrap_or(length));
         self.shapes.iter().map(left).collect()
     }
 
-    /// Values that are left of an upload, end to end, from what travels without masks.
+    /// Extracts the kept values from an unmasked encoded upload and concatenates them.
     ///
     /// # Panics
-    /// Panics if there are fewer words than [`Self::wire`] says.
+    /// If there are fewer words than [`Self::wire`] specifies.
     pub fn values(&self, words: &[f32]) -> Vec<f32> {
         let mut rest = words;
         let mut values = Vec::new();
@@ -216,13 +216,14 @@ impl Packing {
         values
     }
 
-    /// Places in a vector of what is left of it, and the vector's length; `None` if it is whole.
+    /// Returns the positions of a vector's kept values and its full length, or `None` if the vector is sent
+    /// whole.
     pub fn places(&self, name: &str, seed: u64) -> Option<(Vec<usize>, usize)> {
         let (_, length) = *self.shapes.iter().find(|(known, _)| *known == name)?;
         Some((sparse::drawn(self.drawn(name, length)?, length, seed), length))
     }
 
-    /// Number of places that are drawn in a vector, if they are.
+    /// Returns the number of sampled positions in a vector, or `None` if it is sent whole.
     fn drawn(&self, name: &str, length: usize) -> Option<usize> {
         match self.of(name, length).0 {
             Compressor::RandomK { ratio, .. } => Some(kept(ratio, length)),
@@ -330,7 +331,7 @@ mod tests {
         let refused = |words: &[f32]| packing.unpack(words).unwrap_err().to_string();
         assert!(refused(&words[..words.len() - 1]).contains("`steps`: 0 words are left"));
         assert!(refused(&[&words[..], &[0.0]].concat()).contains("too many"));
-        // 2 scales and 98 bits: of the last word two bytes are padding.
+        // Two scales and 98 bits leave two bytes of padding in the last word.
         let at = words.len() - 2;
         words[at] = f32::from_bits(words[at].to_bits() | 1 << 31);
         assert!(refused(&words).contains("padding"), "{}", refused(&words));

@@ -1,5 +1,5 @@
-//! A few bits for a number: each block has a scale, and a number goes up or down by chance, so that its
-//! expectation is itself.
+//! Stochastic quantisation. Each block has a scale, and each value is rounded up or down at random so that
+//! the result is unbiased.
 
 use super::{
     CompressError,
@@ -7,7 +7,7 @@ use super::{
 };
 use crate::seed;
 
-/// Largest integer of `BITS` bits, the same on both sides of 0.
+/// Returns the largest magnitude of a symmetric signed integer of `BITS` bits.
 const fn levels<const BITS: u32>() -> f32 {
     ((1_u32 << (BITS - 1)) - 1) as f32
 }
@@ -49,7 +49,7 @@ pub(super) fn decode<const BITS: u32>(
         if BITS == 8 {
             return packed[at] as i8;
         }
-        // Shifted up and down again: the sign of the nibble spreads.
+        // Shifting left and then right sign-extends the nibble.
         ((packed[at / 2] >> (at % 2 * 4) << 4) as i8) >> 4
     };
     Ok((0..d).map(|at| scales[at / block] * f32::from(level(at))).collect())

@@ -1,4 +1,4 @@
-//! One bit for a number, times the mean magnitude of its block.
+//! Sign compression: one bit per value, scaled by the mean magnitude of its block.
 
 use super::{
     CompressError,

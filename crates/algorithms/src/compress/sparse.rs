@@ -1,4 +1,4 @@
-//! A few of the numbers, exactly, and where they were.
+//! Sparsification (top-k, random-k and N:M): sends selected values at full precision, with their positions.
 
 use super::{
     CompressError,
@@ -6,14 +6,14 @@ use super::{
 };
 use crate::seed;
 
-/// Four-byte words of the seed before values whose places were drawn.
+/// Size of the seed that precedes random-k values, in four-byte words.
 pub(super) const SEED_WORDS: usize = 2;
-/// Positions as a list of `u32`.
+/// Tag for positions encoded as a list of `u32`.
 const LIST: u8 = 0;
-/// Positions as one bit for each scalar.
+/// Tag for positions encoded as a bitmap with one bit per element.
 const MAP: u8 = 1;
 
-/// Places of the k largest magnitudes, ascending; of equal ones the first.
+/// Returns the indices of the k largest magnitudes in ascending order. Ties go to the lower index.
 fn largest(x: &[f32], k: usize) -> Vec<usize> {
     let mut places: Vec<usize> = (0..x.len()).collect();
     let order = |a: &usize, b: &usize| x[*b].abs().total_cmp(&x[*a].abs()).then(a.cmp(b));
@@ -25,7 +25,7 @@ fn largest(x: &[f32], k: usize) -> Vec<usize> {
     places
 }
 
-/// Whether a list of positions is smaller than a map.
+/// Returns whether an index list is smaller than a bitmap.
 fn is_listed(k: usize, d: usize) -> bool {
     4 * k < d.div_ceil(8)
 }
@@ -56,12 +56,12 @@ pub(super) fn decode_top(input: &mut Input<'_>, k: usize, d: usize) -> Result<Ve
             let map = input.take(d.div_ceil(8))?;
             (0..d).filter(|at| flag(map, *at)).collect()
         }
-        other => return Err(CompressError::Bytes(format!("{other} is no form of positions"))),
+        other => return Err(CompressError::Bytes(format!("unknown position encoding {other}"))),
     };
     let ascending = places.is_sorted_by(|a, b| a < b) && places.last().is_none_or(|last| *last < d);
     if places.len() != k || !ascending {
         return Err(CompressError::Bytes(format!(
-            "{} positions, expected {k} below {d}, ascending",
+            "{} positions, expected {k} ascending positions below {d}",
             places.len()
         )));
     }
@@ -77,7 +77,7 @@ fn scatter(d: usize, places: &[usize], values: &[f32]) -> Vec<f32> {
     x
 }
 
-/// k places of d, ascending, by selection sampling (Knuth, algorithm S).
+/// Samples k of d indices in ascending order by selection sampling (Knuth, algorithm S).
 pub(super) fn drawn(k: usize, d: usize, seed: u64) -> Vec<usize> {
     let key = seed::derive(seed, "random-k", &[]);
     let mut places = Vec::with_capacity(k);

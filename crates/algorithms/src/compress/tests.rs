@@ -1,5 +1,4 @@
-//! Sizes, errors and expectations of every compressor, and error feedback on a problem that biased ones
-//! fail without it.
+//! Tests the size, error and bias of every compressor, and that error feedback corrects the biased ones.
 
 use super::*;
 use crate::seed;
@@ -25,7 +24,7 @@ pub(super) fn all() -> Vec<Compressor> {
     ]
 }
 
-/// Bell-shaped enough: a sum of four uniform numbers.
+/// Returns a roughly normal vector, in which each element is a sum of four uniform numbers.
 fn some(salt: u64) -> Vec<f32> {
     let draw = |k: u64, part: u64| seed::unit(seed::derive(salt, "x", &[k, part])) - 0.5;
     (0..D as u64).map(|k| (0..4).map(|part| draw(k, part)).sum::<f64>() as f32).collect()
@@ -108,7 +107,7 @@ fn a_matrix_of_low_rank_survives_its_factors() {
     let bytes = compressor.encode(&x, &MATRICES[..1], 5).unwrap();
     let y = compressor.decode(&bytes, &MATRICES[..1], x.len()).unwrap();
     assert!(loss(&x, &y) < 1e-10, "{}", loss(&x, &y));
-    // A zero matrix has no directions at all.
+    // The zero matrix has rank 0 and must still round-trip.
     let zero = vec![0.0; 600];
     let bytes = compressor.encode(&zero, &MATRICES[..1], 5).unwrap();
     assert_eq!(compressor.decode(&bytes, &MATRICES[..1], 600).unwrap(), zero);
@@ -127,7 +126,7 @@ fn random_rounding_and_drawing_are_right_on_average() {
             crate::axpy(&mut mean, 1.0 / 4_000.0, &round_trip(compressor, &x, seed).1);
         }
         let worst = x.iter().zip(&mean).map(|(x, y)| (x - y).abs()).fold(0.0, f32::max);
-        // Four to five standard deviations of the mean of the worst of all coordinates.
+        // The bound is four to five standard deviations of the mean, applied to the worst coordinate.
         assert!(worst < noise * 1.6, "{compressor:?}: {worst}");
     }
 }
@@ -167,7 +166,7 @@ fn wrong_keys_and_layouts_are_named() {
     assert_eq!(parsed, Compressor::NOfM { keep: 2, group: 4 });
 }
 
-/// Error left in the mean of 200 compressed uploads of a fixed vector.
+/// Returns the error of the mean of 200 compressed uploads of one fixed vector.
 fn left(compressor: Compressor, feedback: bool) -> f64 {
     let x = some(4);
     let mut total = vec![0.0; D];

@@ -1,25 +1,25 @@
-//! How each class fares against all others: what people of medicine and quality control ask for.
+//! One-versus-rest metrics for each class: sensitivity, specificity, precision, F1 and AUC.
 
 use super::Confusion;
 use serde::{Deserialize, Serialize};
 
-/// Rates of one class; `None` where nothing was to be counted.
+/// The one-versus-rest metrics of one class. A rate is `None` if its denominator is zero.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct ByClass {
-    /// Examples of the class.
+    /// Number of examples of the class.
     pub examples: u64,
-    /// Share of these that were recognised (recall).
+    /// Fraction of the class's examples that were predicted correctly (recall).
     pub sensitivity: Option<f64>,
-    /// Share of all others that were not taken for the class.
+    /// Fraction of the other examples that were not predicted as this class.
     pub specificity: Option<f64>,
-    /// Share of the predictions of the class that were right.
+    /// Fraction of the predictions of this class that were correct.
     pub precision: Option<f64>,
     /// Harmonic mean of sensitivity and precision.
     pub f1: Option<f64>,
 }
 
 impl Confusion {
-    /// Rates of each class.
+    /// Returns the metrics of each class.
     pub fn by_class(&self) -> Vec<ByClass> {
         let all: u64 = self.counts.iter().sum();
         let share = |part: u64, of: u64| (of > 0).then(|| part as f64 / of as f64);
@@ -39,10 +39,11 @@ impl Confusion {
     }
 }
 
-/// Area under the ROC curve: how often an example of a class has a higher score than another one, equals counting half.
-/// `None` without both kinds of examples.
+/// Returns the area under the ROC curve: the probability that a positive example scores higher than a
+/// negative one, with ties counting half. Returns `None` unless there are both positive and negative
+/// examples.
 ///
-/// `scored`: score of each example, and whether it is of the class. Sorts them.
+/// `scored` holds each example's score and whether it is positive. It is sorted in place.
 pub fn auc(scored: &mut [(f64, bool)]) -> Option<f64> {
     scored.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
     area(scored.chunk_by(|a, b| a.0 == b.0).map(|equals| {
@@ -51,8 +52,8 @@ pub fn auc(scored: &mut [(f64, bool)]) -> Option<f64> {
     }))
 }
 
-/// Area under the curve from groups of equal scores, in rising order: how many of each are of the class, and how many
-/// are not.
+/// Returns the area under the ROC curve from `[positive, negative]` counts of groups with equal scores, in
+/// ascending score order.
 pub(super) fn area(groups: impl Iterator<Item = [u64; 2]>) -> Option<f64> {
     let mut above = 0.0;
     let mut below = 0.0;
@@ -71,7 +72,7 @@ mod tests {
 
     #[test]
     fn rates_are_those_of_the_definitions() {
-        // 8 sick, of whom 6 are found; 92 healthy, of whom 4 are taken for sick.
+        // Of 8 sick patients, 6 are detected. Of 92 healthy patients, 4 are false positives.
         let confusion = Confusion { classes: 2, counts: vec![88, 4, 2, 6] };
         let [healthy, sick] = confusion.by_class()[..] else { panic!("two classes") };
         assert_eq!((sick.examples, sick.sensitivity, sick.specificity), (8, Some(0.75), Some(88.0 / 92.0)));

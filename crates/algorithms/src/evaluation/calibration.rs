@@ -1,81 +1,84 @@
-//! Top-1-to-k ℓ2 calibration error, debiased, with a confidence interval: Sun, Chaudhari, Barnett and
-//! Dobriban, "A Confidence Interval for the ℓ2 Expected Calibration Error", 2024 (arXiv:2408.08998).
+//! The debiased top-1-to-k ℓ2 calibration error, with a confidence interval (Sun, Chaudhari, Barnett and
+//! Dobriban, "A Confidence Interval for the ℓ2 Expected Calibration Error", 2024, arXiv:2408.08998).
 //!
-//! For a prediction let `Z ∈ [0,1]^k` be the k largest probabilities and `Y ∈ {0,1}^k` say which of those
-//! classes came true. A model is top-1-to-k calibrated if `E[Y | Z] = Z`; `ECE² = E‖E[Y − Z | Z]‖²`.
+//! For one prediction, let `Z ∈ [0,1]^k` be the k largest probabilities, and let `Y ∈ {0,1}^k` indicate which
+//! of those classes is the label. A model is top-1-to-k calibrated if `E[Y | Z] = Z`. The squared error is
+//! `ECE² = E‖E[Y − Z | Z]‖²`.
 //!
-//! What is computed, with `U = Y − Z`, `[0,1]^k` cut into cubes of side `1/b`, and `n_B` predictions in
-//! cube `B`:
+//! Let `U = Y − Z`, divide `[0,1]^k` into cubes of side `1/b`, and let cube `B` hold `n_B` predictions.
 //!
-//! * the debiased estimator `T = (1/n) Σ_B (1/(n_B − 1)) Σ_{i≠j ∈ B} U_i·U_j` (0 for a cube with one
-//!   prediction). It may be negative; `ece = √max(T, 0)`.
-//! * for a model that is not calibrated `√n (T − ECE²)` tends to a normal law, whose variance is estimated by
-//!   `σ₁² = Σ_B (n_B/n)(4 Ū_B'M_B Ū_B − 3‖Ū_B‖⁴) − (Σ_B (n_B/n)‖Ū_B‖²)²`, `M_B` the mean of `UU'` in `B`.
-//! * with `T⁺ = max(T, 0)`, `s = σ₁/√n` and normal quantiles `z`, at level `1 − α` the interval for `ECE²` ends
-//!   at `T⁺ + z_{α/2} s` and begins at `T⁺ − z_{α/2} s` if `T⁺ ≥ 2 z_{α/2} s`, at `T⁺/2` if `T⁺ ≥ 2 z_α s`, and at
-//!   `max(0, T⁺ − z_α s)` otherwise: what accounts for `ECE² ≥ 0`.
-//! * a calibrated model has `T` of order `1/(n √volume)` instead. 0 belongs to the interval if
-//!   `T ≤ z_α s₀`. The paper gives the limit of `s₀`; here it is the exact variance of `T` for a calibrated
-//!   model, given the `Z`: `s₀² = (1/n²) Σ_B 2/(n_B − 1)² Σ_{i≠j ∈ B} tr(S_i S_j)`, `S_i = diag(Z_i) − Z_i Z_i'`.
+//! * The debiased estimator is `T = (1/n) Σ_B (1/(n_B − 1)) Σ_{i≠j ∈ B} U_i·U_j`, where a cube with one
+//!   prediction contributes 0. `T` can be negative, so `ece = √max(T, 0)`.
+//! * For a miscalibrated model, `√n (T − ECE²)` is asymptotically normal. Its variance is estimated by
+//!   `σ₁² = Σ_B (n_B/n)(4 Ū_B'M_B Ū_B − 3‖Ū_B‖⁴) − (Σ_B (n_B/n)‖Ū_B‖²)²`, with `M_B` the mean of `UU'` in
+//!   `B`.
+//! * Let `T⁺ = max(T, 0)`, `s = σ₁/√n` and `z` the normal quantiles. At level `1 − α`, the upper bound on
+//!   `ECE²`
+//!   is `T⁺ + z_{α/2} s`. The lower bound accounts for `ECE² ≥ 0`: it is `T⁺ − z_{α/2} s` if `T⁺ ≥ 2 z_{α/2}
+//!   s`,
+//!   `T⁺/2` if `T⁺ ≥ 2 z_α s`, and `max(0, T⁺ − z_α s)` otherwise.
+//! * For a calibrated model, `T` is of order `1/(n √volume)` instead, and the interval includes 0 if
+//!   `T ≤ z_α s₀`. The paper gives the limit of `s₀`. This code uses the exact variance of `T` given the `Z`:
+//!   `s₀² = (1/n²) Σ_B 2/(n_B − 1)² Σ_{i≠j ∈ B} tr(S_i S_j)`, with `S_i = diag(Z_i) − Z_i Z_i'`.
 //!
-//! These are estimators and interval of the authors' code. The number of cubes is ours: `b = ⌈n^{2/(4+k)}⌉`,
-//! the optimal rate for a Lipschitz calibration curve.
+//! The estimators and the interval follow the authors' code. The bin count is Starling's choice: `b =
+//! ⌈n^{2/(4+k)}⌉` is the optimal rate for a Lipschitz calibration curve.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// α/2 and α quantiles of the normal law for α = 0.05.
+/// The α/2 and α quantiles of the normal distribution for α = 0.05.
 const TWO_SIDED: f64 = 1.959_963_984_540_054;
 const ONE_SIDED: f64 = 1.644_853_626_951_472_2;
 
-/// Probabilities of the k most likely classes of each prediction, and which of them came true.
+/// The k largest probabilities of each prediction, and which of those classes was the label.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Sample {
     top: usize,
-    /// `n × k`, largest first.
+    /// The probabilities as an `n × k` matrix, largest first in each row.
     z: Vec<f32>,
-    /// Rank of the label among the k; `None`: another class came true.
+    /// Rank of the label among the top k, or `None` if the label is not among them.
     rank: Vec<Option<u32>>,
 }
 
-/// The calibration error and its 95 % confidence interval, as roots: in the unit of a probability.
+/// The calibration error and its 95 % confidence interval, on the scale of a probability (not squared).
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Calibration {
-    /// Classes looked at, k.
+    /// Number of most likely classes considered, k.
     pub top: usize,
-    /// Parts into which each axis is cut.
+    /// Number of bins on each axis.
     pub bins: usize,
-    /// Predictions.
+    /// Number of predictions.
     pub predictions: usize,
-    /// `√max(T, 0)`.
+    /// The estimated calibration error, `√max(T, 0)`.
     pub ece: f64,
-    /// Start of the interval.
+    /// Lower bound of the confidence interval.
     pub low: f64,
-    /// End of the interval.
+    /// Upper bound of the confidence interval.
     pub high: f64,
-    /// Whether 0 belongs to it: no evidence that the model is not calibrated.
+    /// Whether the interval includes 0, meaning that there is no evidence of miscalibration.
     pub calibrated: bool,
-    /// `T`, an estimate of `ECE²` without bias but for the width of the bins.
+    /// `T`, an estimate of `ECE²` that is unbiased apart from the effect of binning.
     pub squared: f64,
 }
 
-/// Parts of each axis for so many predictions.
+/// Returns the number of bins per axis for the given number of predictions.
 pub fn bins_for(predictions: usize, top: usize) -> usize {
     rounded_power(predictions as f64, 2.0 / (4.0 + top as f64)).ceil().max(1.0) as usize
 }
 
 fn rounded_power(base: f64, exponent: f64) -> f64 {
-    // Rounded, so that a last bit that differs between machines cannot change a number of bins.
+    // Rounding keeps a last-bit difference between machines from changing the bin count.
     (base.powf(exponent) * 1e9).round() / 1e9
 }
 
 impl Sample {
-    /// An empty sample of the `top` most likely classes.
+    /// Creates an empty sample that records the `top` most likely classes.
     pub fn new(top: usize) -> Self {
         Self { top, z: Vec::new(), rank: Vec::new() }
     }
 
-    /// Adds a prediction: probabilities, largest first, and the rank of the class that came true.
+    /// Adds a prediction, given its probabilities (largest first) and the rank of the label.
     pub fn push(&mut self, probabilities: impl Iterator<Item = f64>, rank: Option<usize>) {
         self.z.extend(probabilities.take(self.top).map(|p| p as f32));
         self.rank.push(rank.filter(|rank| *rank < self.top).map(|rank| rank as u32));
@@ -86,22 +89,23 @@ impl Sample {
         self.rank.extend_from_slice(&other.rank);
     }
 
-    /// Predictions.
+    /// Returns the number of predictions.
     pub fn len(&self) -> usize {
         self.rank.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the sample has no predictions.
     pub fn is_empty(&self) -> bool {
         self.rank.is_empty()
     }
 
-    /// Whether each prediction is right, in their order.
+    /// Returns whether each prediction is correct, in insertion order.
     pub fn hits(&self) -> Vec<bool> {
         self.rank.iter().map(|rank| *rank == Some(0)).collect()
     }
 
-    /// The calibration error with `bins` parts of each axis; `None` for fewer than two predictions.
+    /// Computes the calibration error with `bins` bins per axis. Returns `None` for fewer than two
+    /// predictions.
     pub fn calibration(&self, bins: usize) -> Option<Calibration> {
         if self.len() < 2 || bins == 0 {
             return None;
@@ -114,19 +118,19 @@ impl Sample {
         Calibration::of(cubes.values(), self.top, bins)
     }
 
-    /// Probability of the most likely class of each prediction, and whether that class came true.
+    /// Returns each prediction's top probability and whether its top class is correct.
     pub(super) fn first(&self) -> impl Iterator<Item = (f32, bool)> {
         self.z.chunks_exact(self.top.max(1)).zip(&self.rank).map(|(z, rank)| (z[0], *rank == Some(0)))
     }
 }
 
-/// The part of an axis, cut into `bins`, in which a probability lies.
+/// Returns the index of the bin that contains the probability `z`, out of `bins` equal bins.
 pub(super) fn part_of(z: f32, bins: usize) -> usize {
     ((f64::from(z) * bins as f64) as usize).min(bins.saturating_sub(1))
 }
 
 impl Calibration {
-    /// The calibration error from the sums of all cubes that are not empty; `None` for fewer than two
+    /// Computes the calibration error from the sums of the non-empty cubes. Returns `None` for fewer than two
     /// predictions.
     pub(super) fn of<'a>(
         cubes: impl Iterator<Item = &'a Cube> + Clone,
@@ -164,7 +168,7 @@ impl Calibration {
     }
 }
 
-/// The interval for `ECE²` of a model that is not calibrated.
+/// Returns the confidence interval for `ECE²` of a miscalibrated model.
 fn interval(t: f64, s: f64) -> (f64, f64) {
     let low = if t >= 2.0 * TWO_SIDED * s {
         t - TWO_SIDED * s
@@ -176,14 +180,14 @@ fn interval(t: f64, s: f64) -> (f64, f64) {
     (low, t + TWO_SIDED * s)
 }
 
-/// Sums over the predictions of a cube.
+/// Sums over the predictions in one cube (a k-dimensional bin).
 pub(super) struct Cube {
     pub(super) count: f64,
-    /// Σ U, k.
+    /// Σ U, of length k.
     pub(super) sum: Vec<f64>,
-    /// Σ UU', k × k.
+    /// Σ UU', a k × k matrix.
     pub(super) products: Vec<f64>,
-    /// Σ S, k × k, and Σ ‖S‖².
+    /// Σ S, a k × k matrix. The next field is Σ ‖S‖².
     pub(super) spread: Vec<f64>,
     pub(super) spread_squares: f64,
 }
@@ -250,7 +254,7 @@ mod tests {
     use super::*;
     use crate::seed::{mix, unit};
 
-    /// Draws in [0, 1).
+    /// Returns a seeded generator of uniform numbers in [0, 1).
     fn draws(seed: u64) -> impl FnMut() -> f64 {
         let mut at = mix(seed);
         move || {
@@ -259,7 +263,8 @@ mod tests {
         }
     }
 
-    /// Top-1 predictions with confidence uniform in [1/2, 1], right with probability `truth(confidence)`.
+    /// Returns top-1 predictions whose confidence is uniform in [1/2, 1] and which are correct with
+    /// probability `truth(confidence)`.
     fn confidences(seed: u64, n: usize, truth: impl Fn(f64) -> f64) -> Sample {
         let (mut draw, mut sample) = (draws(seed), Sample::new(1));
         for _ in 0..n {
@@ -304,7 +309,7 @@ mod tests {
             };
             (0..RUNS).filter(|seed| holds(*seed)).count() as f64 / RUNS as f64
         };
-        // Binomial(400, 0.95): sd 1.1 %; the law holds in the limit only.
+        // Binomial(400, 0.95) has a standard deviation of 1.1 %, and the coverage is only asymptotic.
         assert!(cover(&|z| z, 0.0) > 0.91, "calibrated: {}", cover(&|z| z, 0.0));
         // Overconfident by a fifth: ECE² = E[(0.2 z)²] = 0.04 · (1/3)(1 − 1/8)/(1/2).
         let ece = (0.04_f64 * 7.0 / 12.0).sqrt();

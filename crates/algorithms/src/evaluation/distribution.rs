@@ -1,37 +1,37 @@
-//! How a model fares across clients: the mean hides whom it fails.
+//! The distribution of model quality across clients, which shows failures that the mean hides.
 //!
-//! Clients that the data bring are judged by held-out examples of their own. The accuracy of any other is that of each
-//! class, weighted by the labels that it holds: it needs no held-out data on clients, and is exact where clients differ in
-//! their labels only.
+//! Clients that the dataset defines are evaluated on their own held-out examples. For other clients, accuracy
+//! is estimated from the per-class accuracies, weighted by the client's label counts. That estimate needs no
+//! held-out data on clients and is exact if the clients differ only in their label distributions.
 
 use super::Confusion;
 use serde::{Deserialize, Serialize};
 
-/// The distribution of a value over clients.
+/// Summary statistics of a metric across clients.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Spread {
-    /// Clients counted.
+    /// Number of clients included.
     pub clients: usize,
-    /// Every client counts alike.
+    /// Unweighted mean over the clients.
     pub mean: f64,
-    /// Mean over the tenth of the clients (rounded up) that fares worst.
+    /// Mean over the worst tenth of the clients, rounded up to a whole number of clients.
     pub worst_decile: f64,
-    /// Mean squared distance from the mean.
+    /// Population variance over the clients.
     pub variance: f64,
 }
 
 impl Spread {
-    /// The distribution of values of which larger is better; `None` without any.
+    /// Summarises values for which larger is better. Returns `None` if there are none.
     pub fn of(values: Vec<f64>) -> Option<Self> {
         Self::sorted(values, f64::total_cmp)
     }
 
-    /// The distribution of values of which smaller is better; `None` without any.
+    /// Summarises values for which smaller is better. Returns `None` if there are none.
     pub fn of_losses(values: Vec<f64>) -> Option<Self> {
         Self::sorted(values, |a, b| b.total_cmp(a))
     }
 
-    /// The worst comes first.
+    /// Summarises `values`. `order` must sort the worst value first.
     fn sorted(mut values: Vec<f64>, order: impl Fn(&f64, &f64) -> std::cmp::Ordering) -> Option<Self> {
         if values.is_empty() {
             return None;
@@ -50,10 +50,12 @@ impl Spread {
     }
 }
 
-/// The accuracy to expect on each client's own mix of labels: held-out accuracy by class, weighted by the
-/// labels that the client holds. Exact where clients differ in their labels only (Dirichlet, pathological,
-/// IID, size); an approximation where they differ otherwise. Labels that the held-out set lacks are left
-/// out; so are clients that hold no other.
+/// Estimates each client's accuracy as the held-out accuracy per class, weighted by the client's label
+/// counts.
+///
+/// The estimate is exact if clients differ only in their labels (Dirichlet, pathological, IID and size
+/// partitions) and approximate otherwise. Labels missing from the held-out set are skipped, as are clients
+/// that have only such labels.
 pub fn expected_accuracies(confusion: &Confusion, histograms: impl Iterator<Item = Vec<u32>>) -> Vec<f64> {
     let recalls = confusion.recalls();
     let expected = |histogram: Vec<u32>| {
@@ -66,8 +68,9 @@ pub fn expected_accuracies(confusion: &Confusion, histograms: impl Iterator<Item
     histograms.filter_map(expected).collect()
 }
 
-/// The accuracy of each client on held-out examples of its own, given whether each prediction is right, in the order of
-/// the examples, each of which has equally many. Clients without an example are left out.
+/// Returns each client's accuracy on its own held-out examples. `hits` records whether each prediction is
+/// correct, in example order, with the same number of predictions per example. Clients without examples are
+/// skipped.
 pub fn own_accuracies<'a>(
     hits: &[bool],
     examples: usize,
@@ -108,7 +111,8 @@ mod tests {
 
     #[test]
     fn clients_are_weighted_by_their_labels() {
-        // Class 0 is always right, class 1 half of the time, class 2 was never held out.
+        // Class 0 is always correct, class 1 is correct half of the time, and class 2 has no held-out
+        // examples.
         let confusion = Confusion { classes: 3, counts: vec![4, 0, 0, 1, 1, 0, 0, 0, 0] };
         let histograms = [vec![5, 0, 0], vec![0, 7, 3], vec![1, 3, 0], vec![0, 0, 9]];
         assert_eq!(expected_accuracies(&confusion, histograms.into_iter()), [1.0, 0.5, 0.625]);

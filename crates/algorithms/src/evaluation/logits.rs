@@ -1,9 +1,9 @@
-//! Reading a batch's logits: softmax in `f64`, the most likely classes and their probabilities.
+//! Evaluates a batch of logits: computes the softmax in `f64` and finds the most likely classes.
 
 use super::Assessment;
 
-/// Reads `logits`, one row of `classes` for each label, each label below `classes`; looks at the `top` most
-/// likely classes, at least 1 and at most `classes`.
+/// Evaluates `logits`, which has one row of `classes` values per label. Every label must be below `classes`.
+/// `top` is the number of most likely classes to record, from 1 to `classes`.
 pub fn assess_logits(logits: &[f32], labels: &[u32], classes: usize, top: usize) -> Assessment {
     let mut out = Assessment::new(classes, top);
     let mut row = vec![0.0_f64; classes];
@@ -15,7 +15,7 @@ pub fn assess_logits(logits: &[f32], labels: &[u32], classes: usize, top: usize)
             *e = (f64::from(*v) - f64::from(largest)).exp();
         }
         let sum: f64 = row.iter().sum();
-        // The first of equals, as the engine counts hits.
+        // Ties go to the lowest class index, matching how the engine counts correct predictions.
         order.clear();
         order.extend(0..classes);
         order.select_nth_unstable_by(top - 1, |a, b| row[*b].total_cmp(&row[*a]).then(a.cmp(b)));
@@ -43,7 +43,7 @@ mod tests {
         let logits = [0.0, 2.0, 1.0, 3.0, 3.0, 0.0];
         let seen = assess_logits(&logits, &[1, 2], 3, 2);
         assert_eq!((seen.predictions, seen.correct), (2, 1));
-        // Label 1 taken for 1; label 2 for the first of the equals, 0.
+        // Label 1 is predicted as 1. Label 2 is predicted as 0, the first of the tied classes.
         assert_eq!(seen.confusion.counts, [0, 0, 0, 0, 1, 0, 1, 0, 0]);
         let loss = |row: &[f64], label: usize| row.iter().map(|v| v.exp()).sum::<f64>().ln() - row[label];
         let want = loss(&[0.0, 2.0, 1.0], 1) + loss(&[3.0, 3.0, 0.0], 2);

@@ -1,66 +1,66 @@
-//! Metrics that a model names itself.
+//! Named metrics that a model reports.
 //!
-//! Each is a sum and a weight: workers' sums and weights are added up and divided once. That is exact for means
-//! (loss, MAE, MSE) and for ratios of counts (precision, recall, F1). What is no ratio of sums, such as an AUC, a
-//! worker tells as its own value with weight 1; then the mean over workers and the worst tenth are known, and
-//! nothing else is claimed.
+//! Each metric is a sum and a weight. The workers' sums and weights are added and divided once, which is
+//! exact for means (loss, MAE, MSE) and for ratios of counts (precision, recall, F1). For a metric that is
+//! not a ratio of sums, such as AUC, each worker reports its local value with weight 1. Only the mean over
+//! workers and the worst decile are then available, not the pooled value.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Metrics of one evaluation.
+/// Maximum number of metrics in one evaluation.
 pub const METRICS_MAX: usize = 64;
-/// Characters in a name.
+/// Maximum length of a metric name, in characters.
 pub const NAME_MAX: usize = 64;
 /// Name of the mean loss, which every built-in model measures.
 pub const LOSS: &str = "loss";
-/// Name of the share of right predictions, which every built-in model measures.
+/// Name of the accuracy metric, which every built-in model measures.
 pub const ACCURACY: &str = "accuracy";
 /// Name of the mean training loss of a round's updates, which needs no held-out data.
 pub const TRAIN_LOSS: &str = "train_loss";
 
-/// Largest sum or weight of one worker: sums over a fleet stay finite.
+/// Largest sum or weight that one worker may report, so that totals stay finite.
 const SUM_MAX: f64 = 1e30;
-/// Names of which smaller values are better, unless a run file says otherwise.
+/// Metrics for which smaller is better, unless the run file overrides the goal.
 const ERRORS: [&str; 6] = [LOSS, TRAIN_LOSS, "mae", "mse", "rmse", "perplexity"];
 
-/// Function that is applied after the division.
+/// A transform applied to `sum / weight`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Function {
-    /// Nothing.
+    /// No transform.
     #[default]
     None,
-    /// The square root: an RMSE from squared errors.
+    /// The square root, which turns mean squared error into RMSE.
     Sqrt,
-    /// The exponential function: a perplexity from losses.
+    /// The exponential, which turns mean loss into perplexity.
     Exp,
 }
 
-/// A sum, a weight and what is applied after the division.
+/// A metric stored as a sum, a weight and a transform of their quotient.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Metric {
-    /// Sum over the examples, or whatever the metric counts.
+    /// Sum of the metric over the examples or other counted units.
     pub sum: f64,
     /// Divisor of the sum, above 0.
     pub weight: f64,
-    /// Applied to the quotient.
+    /// Transform applied to `sum / weight`.
     pub function: Function,
 }
 
 impl Metric {
-    /// A plain mean.
+    /// Creates a plain mean, without a transform.
     pub fn new(sum: f64, weight: f64) -> Self {
         Self { sum, weight, function: Function::None }
     }
 
-    /// Applies a function to the metric after the division.
+    /// Sets the transform that is applied after the division.
     #[must_use]
     pub fn with(self, function: Function) -> Self {
         Self { function, ..self }
     }
 
-    /// The value; `None` where it is not finite.
+    /// Returns the metric's value, or `None` if it is not finite.
     pub fn value(&self) -> Option<f64> {
         let mean = self.sum / self.weight;
         let value = match self.function {
@@ -76,42 +76,43 @@ impl Metric {
     }
 }
 
-/// Why a metric is left out.
+/// The reason why a metric was rejected.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum MetricError {
-    /// No name that could be shown.
+    /// The name is empty, too long or contains invalid characters.
     #[error("metric `{0}`: expected a name of 1 to 64 letters, digits, `_`, `-`, `.` and `/`")]
     Name(String),
-    /// No value would follow from it.
+    /// The sum or the weight is out of range.
     #[error("metric `{name}`: sum {sum}, weight {weight}; expected a finite sum and a weight above 0")]
     Value {
-        /// The name.
+        /// Name of the metric.
         name: String,
-        /// The sum.
+        /// The reported sum.
         sum: f64,
-        /// The weight.
+        /// The reported weight.
         weight: f64,
     },
-    /// The model names too many metrics.
+    /// The model reports too many metrics.
     #[error("metric `{0}`: an evaluation has at most 64 metrics")]
     Many(String),
 }
 
-/// Whether a metric may be called so.
+/// Returns whether `name` is a valid metric name.
 pub fn is_metric_name(name: &str) -> bool {
     let known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '/');
     (1..=NAME_MAX).contains(&name.len()) && name.chars().all(known)
 }
 
-/// Metrics by name: at most [`METRICS_MAX`], each with a possible name, a finite sum and a weight above 0.
+/// A validated map of at most [`METRICS_MAX`] metrics. Each has a valid name, a finite sum and a weight
+/// above 0.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Metrics(BTreeMap<String, Metric>);
 
 impl Metrics {
-    /// Adds a metric, or replaces the one of that name.
+    /// Adds a metric, replacing any metric of the same name.
     ///
     /// # Errors
-    /// If its name or its numbers are impossible, or there are too many.
+    /// If the name, sum or weight is invalid, or the map is full.
     pub fn insert(&mut self, name: &str, metric: Metric) -> Result<(), MetricError> {
         if !is_metric_name(name) {
             return Err(MetricError::Name(name.chars().take(NAME_MAX).collect()));
@@ -127,8 +128,8 @@ impl Metrics {
         Ok(())
     }
 
-    /// Adds up with the metrics of another worker. A metric to which the other applies another function stays
-    /// as it is, and what would be too many is left out.
+    /// Adds another worker's sums and weights. Skips a metric whose transform differs, and new metrics beyond
+    /// the limit.
     pub fn add(&mut self, other: &Self) {
         for (name, more) in &other.0 {
             let full = self.0.len() >= METRICS_MAX;
@@ -143,39 +144,39 @@ impl Metrics {
         }
     }
 
-    /// The metric of that name.
+    /// Returns the metric called `name`.
     pub fn get(&self, name: &str) -> Option<&Metric> {
         self.0.get(name)
     }
 
-    /// The value of the metric of that name; `None` where it is missing or not finite.
+    /// Returns the value of the metric called `name`, or `None` if it is missing or not finite.
     pub fn value(&self, name: &str) -> Option<f64> {
         self.get(name)?.value()
     }
 
-    /// All, in order of names.
+    /// Iterates over the metrics in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Metric)> {
         self.0.iter().map(|(name, metric)| (name.as_str(), metric))
     }
 
-    /// The values of all but loss and accuracy.
+    /// Returns the values of all metrics except loss and accuracy.
     pub fn others(&self) -> BTreeMap<String, f64> {
         let others = self.iter().filter(|(name, _)| ![LOSS, ACCURACY].contains(name));
         others.filter_map(|(name, metric)| Some((name.to_owned(), metric.value()?))).collect()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no metrics.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether loss or accuracy is among them: then nothing else tells of the two.
+    /// Returns whether loss or accuracy is present. If so, this map is the only source for both.
     pub fn has_scores(&self) -> bool {
         [LOSS, ACCURACY].iter().any(|name| self.0.contains_key(*name))
     }
 }
 
-/// Direction in which a metric gets better.
+/// The direction in which a metric improves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Goal {
@@ -186,13 +187,13 @@ pub enum Goal {
 }
 
 impl Goal {
-    /// The usual direction for a metric of that name: `loss`, `train_loss`, `mae`, `mse`, `rmse` and
-    /// `perplexity` fall, others grow.
+    /// Returns the default goal for a metric name. `loss`, `train_loss`, `mae`, `mse`, `rmse` and
+    /// `perplexity` are minimised, and all others are maximised.
     pub fn of(name: &str) -> Self {
         if ERRORS.contains(&name) { Self::Min } else { Self::Max }
     }
 
-    /// How much better a value is than another one; below 0: it is worse.
+    /// Returns the improvement of `value` over `than`, which is negative if `value` is worse.
     pub fn gain(self, value: f64, than: f64) -> f64 {
         match self {
             Self::Min => than - value,

@@ -1,8 +1,7 @@
-//! How good a model is, beyond one number: loss and hits, which classes are taken for which, whether its
-//! probabilities can be believed, and how the clients fare that it was made for.
+//! Model evaluation: loss, accuracy, the confusion matrix, calibration, AUC and the spread across clients.
 //!
-//! All of it comes from logits and labels; what clients tell of it adds up ([`Details`], [`Tally`]), so that
-//! a federation knows it without a prediction leaving a client.
+//! Everything is computed from logits and labels. Clients report additive summaries ([`Details`], summed in a
+//! [`Tally`]), so the coordinator gets the pooled results without any prediction leaving a client.
 
 mod by_class;
 mod calibration;
@@ -29,16 +28,16 @@ pub use tally::{CLASSES, Cell, ConfidenceBin, Details, PARTS, Tally};
 
 use serde::{Deserialize, Serialize};
 
-/// Predictions of a model on held-out examples, summed up.
+/// A summary of a model's predictions on held-out examples.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Assessment {
-    /// Predictions made.
+    /// Number of predictions.
     pub predictions: u64,
-    /// Right ones.
+    /// Number of correct predictions.
     pub correct: u64,
-    /// Sum of the cross-entropies, natural logarithm.
+    /// Sum of the cross-entropy losses, in nats.
     pub loss_sum: f64,
-    /// Counts of (label, prediction).
+    /// The confusion matrix.
     pub confusion: Confusion,
     /// Probabilities and outcomes, for calibration.
     pub sample: Sample,
@@ -46,7 +45,7 @@ pub struct Assessment {
     pub ranking: Ranking,
 }
 
-/// Counts of (label, prediction), row-major by label.
+/// A confusion matrix, stored row-major with one row per label and one column per predicted class.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confusion {
     /// Number of classes.
@@ -56,17 +55,17 @@ pub struct Confusion {
 }
 
 impl Confusion {
-    /// No prediction yet.
+    /// Creates a matrix of zeros.
     pub fn new(classes: usize) -> Self {
         Self { classes, counts: vec![0; classes * classes] }
     }
 
-    /// The counts of one label, by prediction.
+    /// Returns the counts for one label, indexed by predicted class.
     pub fn row(&self, label: usize) -> &[u64] {
         &self.counts[label * self.classes..(label + 1) * self.classes]
     }
 
-    /// Share of right predictions of each class; `None` where no example has that label.
+    /// Returns the recall of each class, or `None` for a class without examples.
     pub fn recalls(&self) -> Vec<Option<f64>> {
         let recall = |label: usize| {
             let row = self.row(label);
@@ -78,7 +77,7 @@ impl Confusion {
 }
 
 impl Assessment {
-    /// An assessment without a prediction.
+    /// Creates an empty summary.
     pub fn new(classes: usize, top: usize) -> Self {
         Self {
             predictions: 0,
@@ -90,7 +89,7 @@ impl Assessment {
         }
     }
 
-    /// Takes in what was seen of the same model elsewhere.
+    /// Adds a summary of the same model on other examples.
     pub fn add(&mut self, other: &Self) {
         self.predictions += other.predictions;
         self.correct += other.correct;
@@ -102,12 +101,12 @@ impl Assessment {
         self.ranking.add(&other.ranking);
     }
 
-    /// Share of right predictions; `None` without any.
+    /// Returns the fraction of correct predictions, or `None` if there are no predictions.
     pub fn accuracy(&self) -> Option<f64> {
         (self.predictions > 0).then(|| self.correct as f64 / self.predictions as f64)
     }
 
-    /// Mean loss; `None` without a prediction, or where it is not finite.
+    /// Returns the mean loss, or `None` if there are no predictions or the loss is not finite.
     pub fn loss(&self) -> Option<f64> {
         let loss = self.loss_sum / self.predictions as f64;
         (self.predictions > 0 && loss.is_finite()).then_some(loss)

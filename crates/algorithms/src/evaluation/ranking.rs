@@ -1,47 +1,47 @@
-//! Area under the ROC curve of a federation.
+//! Federated area under the ROC curve (AUC), computed from score histograms.
 //!
-//! The area counts in how many pairs an example of a class has a higher score than one of another class, wherever the
-//! two examples are: it is no sum over clients, and the mean of their own areas is another number. Histograms of scores
-//! are sums. Scores in one part of the axis count as equal, which moves the area over thousands of examples by less than a
-//! thousandth.
+//! AUC compares pairs of examples that may be on different clients, so it is neither a sum over clients nor
+//! the mean of their local AUCs. Score histograms can be summed. Scores in the same bin count as ties, which
+//! changes the AUC over thousands of examples by less than 0.001.
 
 use super::by_class::area;
 
-/// Most classes of which scores are told.
+/// Maximum number of classes for which score histograms are reported.
 pub const RANKED: usize = 20;
-/// Parts into which the axis of scores is cut.
+/// Number of bins in each score histogram.
 pub const SCORES: usize = 256;
-/// Log-odds below which half of the parts lie, on either side: certain predictions still differ.
+/// Half of the bins cover log-odds within ± this value. The outer half keeps very confident predictions
+/// distinguishable.
 const HALF: f64 = 8.0;
 
-/// Examples of a class and of all others whose score for the class lies in one part of the axis.
+/// One bin of one class's score histogram.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScorePart {
-    /// The class, below [`RANKED`].
+    /// Class index, below [`RANKED`].
     pub class: u32,
-    /// Number of the part, below [`SCORES`].
+    /// Bin index, below [`SCORES`].
     pub part: u32,
-    /// Examples of the class.
+    /// Number of examples in the bin that belong to the class.
     pub positive: u64,
-    /// All others.
+    /// Number of examples in the bin that belong to other classes.
     pub negative: u64,
 }
 
 /// Histograms of scores for each class.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ranking {
-    /// Examples of the class and all others; [`SCORES`] parts for each class.
+    /// `[positive, negative]` counts, with [`SCORES`] bins per class.
     parts: Vec<[u64; 2]>,
 }
 
 impl Ranking {
-    /// Histograms without a score; none for more than [`RANKED`] classes.
+    /// Creates empty histograms. With more than [`RANKED`] classes, no scores are recorded.
     pub fn new(classes: usize) -> Self {
         let classes = if classes > RANKED { 0 } else { classes };
         Self { parts: vec![[0, 0]; classes * SCORES] }
     }
 
-    /// Takes in a prediction: `powers` are in proportion to the probabilities of the classes, of which `likely` has the
+    /// Adds a prediction. `powers` are the unnormalised class probabilities, and `likely` is the index of the
     /// largest.
     pub(super) fn push(&mut self, powers: &[f64], likely: usize, label: usize) {
         if self.parts.is_empty() {
@@ -50,14 +50,14 @@ impl Ranking {
         let others = powers.iter().enumerate().filter(|(class, _)| *class != likely);
         let rest: f64 = others.map(|(_, power)| power).sum();
         for (class, power) in powers.iter().enumerate() {
-            // Never a small difference of large numbers, in which certain predictions would be equal.
+            // Avoid subtracting nearly equal numbers, which would make very confident predictions tie.
             let against = if class == likely { rest } else { rest - power + powers[likely] };
             let part = part_of(power.ln() - against.ln());
             self.parts[class * SCORES + part][usize::from(class != label)] += 1;
         }
     }
 
-    /// Takes in the scores of other examples.
+    /// Adds the histograms of other examples.
     pub fn add(&mut self, other: &Self) {
         self.grow(other.parts.len());
         for (counts, more) in self.parts.iter_mut().zip(&other.parts) {
@@ -65,7 +65,7 @@ impl Ranking {
         }
     }
 
-    /// Takes in what a client told, which must be possible.
+    /// Adds a bin that a client reported. The bin must already be validated.
     pub(super) fn add_part(&mut self, told: &ScorePart) {
         let at = told.class as usize * SCORES + told.part as usize;
         self.grow((told.class as usize + 1) * SCORES);
@@ -80,7 +80,7 @@ impl Ranking {
         }
     }
 
-    /// The parts that are not empty.
+    /// Returns the non-empty bins.
     pub(super) fn told(&self) -> impl Iterator<Item = ScorePart> {
         let filled = self.parts.iter().enumerate().filter(|(_, counts)| **counts != [0, 0]);
         filled.map(|(at, &[positive, negative])| ScorePart {
@@ -91,19 +91,19 @@ impl Ranking {
         })
     }
 
-    /// Predictions whose scores are known.
+    /// Returns the number of recorded predictions.
     pub(super) fn predictions(&self) -> u64 {
         let first = self.parts.iter().take(SCORES).flatten();
         first.fold(0, |sum: u64, count| sum.saturating_add(*count))
     }
 
-    /// The area of each class; `None` where it has no example, or there is no other.
+    /// Returns the AUC of each class, or `None` for a class that lacks positive or negative examples.
     pub fn areas(&self) -> Vec<Option<f64>> {
         self.parts.chunks(SCORES).map(|parts| area(parts.iter().copied())).collect()
     }
 }
 
-/// The part of the axis in which log-odds lie, infinite ones included.
+/// Returns the bin index for a log-odds value, which may be infinite.
 fn part_of(odds: f64) -> usize {
     let place = odds.signum() / (1.0 + HALF / odds.abs());
     (((place + 1.0) * (SCORES / 2) as f64) as usize).min(SCORES - 1)
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!((parts[0], parts[2], parts[4], parts[9]), (0, 64, 128, 255));
     }
 
-    /// Two sites of which one has hardly any example of class 1, and another offset of its scores.
+    /// Uses two sites. One has almost no examples of class 1, and their scores have different offsets.
     #[test]
     fn the_area_is_that_of_all_sites_together_and_not_the_mean_of_theirs() {
         let draw = |at: u64| unit(mix(at));

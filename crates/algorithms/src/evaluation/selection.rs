@@ -1,101 +1,103 @@
-//! The best round of a run, and early stopping.
+//! Best-round selection and early stopping.
 //!
-//! Rounds are judged in their order, each once. The best one is that of the best value. Patience is counted apart from
-//! it, as "early stopping" usually is: from the value that reset it last, so that progress in small steps adds up
-//! until it is large enough.
+//! Each round's result is recorded once, in order, and the best round is the one with the best value. Early
+//! stopping compares against a separate reference: the value that last reset the patience counter. Small
+//! gains therefore add up until they count as an improvement.
 
 use super::Goal;
 use serde::{Deserialize, Serialize};
 
-/// Metric by which models are compared.
+/// The metric that selects the best model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Criterion {
     /// Name of the metric.
     pub metric: String,
-    /// Direction of improvement; absent: the usual one for that name.
+    /// Whether to minimise (`min`) or maximise (`max`) the metric. Default: `min` for `loss`, `train_loss`,
+    /// `mae`, `mse`, `rmse` and `perplexity`, otherwise `max`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<Goal>,
 }
 
 impl Criterion {
-    /// Direction in which the metric improves.
+    /// Returns the direction in which the metric improves.
     pub fn goal(&self) -> Goal {
         self.goal.unwrap_or_else(|| Goal::of(&self.metric))
     }
 }
 
-/// Condition on which a run stops before its last round.
+/// Early stopping: ends the run once the metric stops improving.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Patience {
-    /// Evaluated rounds in a row without an improvement after which the run stops.
+    /// Number of consecutive evaluated rounds without improvement after which the run stops (the patience).
     pub after: u64,
-    /// Least change of the metric that is an improvement.
+    /// Smallest change of the metric that counts as an improvement. Default: 0.
     #[serde(default)]
     pub by: f64,
 }
 
-/// How the rounds of a run are judged.
+/// A run's settings for best-round selection and early stopping.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Criteria {
-    /// Metric by which models are compared.
+    /// The metric that selects the best model.
     pub best: Criterion,
-    /// Condition on which the run stops before its last round; absent: never.
+    /// Early stopping condition. If absent, the run never stops early.
     pub stop: Option<Patience>,
-    /// Rounds are evaluated after every so many, and after the last; 0: never.
+    /// Evaluation interval in rounds. The last round is also evaluated. 0 disables evaluation.
     pub every: u64,
 }
 
-/// Tells whether a round is evaluated: each `every`-th one, and the last of `rounds`.
+/// Returns whether `round` is evaluated, which holds for every `every`-th round and the last of `rounds`.
 pub fn is_due(every: u64, round: u64, rounds: u64) -> bool {
     every > 0 && ((round + 1).is_multiple_of(every) || round + 1 == rounds)
 }
 
-/// A round and what its model reached.
+/// A round and its metric value.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Scored {
-    /// The round, from 0.
+    /// Zero-based round number.
     pub round: u64,
     /// Value of the metric.
     pub value: f64,
 }
 
-/// Best round and patience after the rounds that were evaluated. Durable with the run.
+/// The best round so far and the early stopping counter. Persisted with the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Selection {
     /// The best round.
     best: Option<Scored>,
-    /// The value from which the next improvement is counted.
+    /// The reference value against which the next improvement is measured.
     mark: Option<f64>,
-    /// Evaluated rounds in a row without an improvement.
+    /// Number of consecutive evaluated rounds without improvement.
     idle: u64,
-    /// The first round that was not judged.
+    /// The first round whose result has not been recorded.
     next: u64,
 }
 
 impl Selection {
-    /// The selection of a run that begins with a later round: those before it are not judged.
+    /// Creates the state for a run that starts at `round`. Earlier rounds are ignored.
     pub fn from_round(round: u64) -> Self {
         Self { next: round, ..Self::default() }
     }
 
-    /// The best round, once one was evaluated.
+    /// Returns the best round, or `None` before the first evaluation.
     pub fn best(&self) -> Option<Scored> {
         self.best
     }
 
-    /// The first round whose evaluation is not known.
+    /// Returns the first round whose result has not been recorded.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// Tells whether a round's model must be kept: it is the best, or was not judged yet.
+    /// Returns whether a round's model must be kept, because it is the best or its result is still pending.
     pub fn needs(&self, round: u64) -> bool {
         round >= self.next || self.best.is_some_and(|best| best.round == round)
     }
 
-    /// Takes the next round; without a value it was not evaluated, and counts for nothing.
+    /// Records the next round's result. A round without a value was not evaluated and affects neither the
+    /// best round nor the patience.
     pub fn judge(&mut self, round: u64, value: Option<f64>, criteria: &Criteria) {
         if round < self.next {
             return;
@@ -115,20 +117,20 @@ impl Selection {
         }
     }
 
-    /// Tells whether the patience is used up.
+    /// Returns whether the run should stop early.
     pub fn is_over(&self, criteria: &Criteria) -> bool {
         criteria.stop.is_some_and(|patience| self.idle >= patience.after)
     }
 
-    /// Tells whether the patience would be used up if no round between the last judged one and `committed` were an
-    /// improvement. The run has `rounds` in all.
+    /// Returns whether the run would stop early if none of the pending rounds before `committed` improved the
+    /// metric. `rounds` is the run's total number of rounds.
     pub fn may_be_over(&self, criteria: &Criteria, committed: u64, rounds: u64) -> bool {
         let awaited =
             (self.next..committed).filter(|round| is_due(criteria.every, *round, rounds)).count() as u64;
         awaited > 0 && criteria.stop.is_some_and(|patience| self.idle + awaited >= patience.after)
     }
 
-    /// The run ends: one that is continued has its whole patience.
+    /// Resets the patience counter when the run ends, so that a resumed run gets its full patience.
     pub fn rest(&mut self) {
         self.idle = 0;
     }
@@ -143,7 +145,7 @@ mod tests {
         Criteria { best, stop: Some(Patience { after, by }), every: 1 }
     }
 
-    /// The selection after these values, and the place of the value after which the run is over.
+    /// Returns the state after `values`, and the index of the value at which the run stops early.
     fn judged(criteria: &Criteria, values: &[Option<f64>]) -> (Selection, Option<usize>) {
         let mut selection = Selection::default();
         let over = values.iter().zip(0..).position(|(value, round)| {

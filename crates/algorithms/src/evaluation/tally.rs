@@ -1,10 +1,11 @@
-//! Details that clients tell of their held-out predictions beyond hits and loss, and how a coordinator adds
-//! them up: counts of (label, prediction), sums over the parts of the confidence axis from which the
-//! calibration error of the most likely class follows exactly as from the predictions themselves, and histograms of
-//! scores, from which the areas under the ROC curves follow.
+//! The evaluation statistics that clients report in addition to accuracy and loss, and their sum on the
+//! coordinator.
 //!
-//! All sums are integers, so that their order does not matter, and the memory for them is bounded whatever
-//! clients say: [`CLASSES`]² counts, [`PARTS`] parts, and [`SCORES`] parts for each of [`RANKED`] classes.
+//! Clients report confusion counts, sums per confidence bin and score histograms. The bin sums give the same
+//! top-1 calibration error as the predictions themselves, and the histograms give the AUC.
+//!
+//! All sums are integers, so their order does not matter. Memory is bounded whatever clients send:
+//! [`CLASSES`]² counts, [`PARTS`] confidence bins, and [`SCORES`] bins for each of [`RANKED`] classes.
 
 use super::{
     Assessment, Calibration, Confusion, RANKED, Ranking, SCORES, ScorePart, bins_for,
@@ -12,34 +13,36 @@ use super::{
 };
 use std::collections::BTreeMap;
 
-/// Parts into which clients cut the confidence axis. Many numbers divide it, so that it can be made coarser
-/// for few predictions.
+/// Number of confidence bins that clients report. It has many divisors, so bins can be merged when there are
+/// few predictions.
 pub const PARTS: usize = 60;
-/// Most classes whose confusion is told.
+/// Maximum number of classes for which a confusion matrix is reported.
 pub const CLASSES: u32 = 256;
-/// Most predictions of one client.
+/// Maximum number of predictions from one client.
 const PREDICTIONS: u64 = 1 << 32;
-/// One, in the unit of the sums.
+/// The fixed-point representation of 1.0 in the sums.
 const ONE: f64 = (1_u64 << 30) as f64;
 
-/// Number of examples of one label that were taken for one class.
+/// One non-zero cell of a confusion matrix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cell {
     /// The true class, below [`CLASSES`].
     pub label: u32,
     /// The predicted class, below [`CLASSES`].
     pub prediction: u32,
-    /// Number of these examples, at least 1.
+    /// Number of examples with this label and prediction, at least 1.
     pub count: u64,
 }
 
-/// Sums over the predictions whose confidence `Z` lies in one part of the axis. With `U = Y − Z`, `Y` 1 if the
-/// prediction is right and 0 if not, and `S = Z(1 − Z)`; in units of 2⁻³⁰, each prediction rounded.
+/// Sums over the predictions whose confidence `Z` falls in one bin.
+///
+/// `Y` is 1 for a correct prediction and 0 otherwise, `U = Y − Z` and `S = Z(1 − Z)`. Each term is rounded to
+/// a multiple of 2⁻³⁰, the unit of the sums.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ConfidenceBin {
-    /// Number of the part, below [`PARTS`].
+    /// Bin index, below [`PARTS`].
     pub part: u32,
-    /// Predictions.
+    /// Number of predictions in the bin.
     pub count: u64,
     /// Σ U.
     pub residual: i64,
@@ -51,20 +54,19 @@ pub struct ConfidenceBin {
     pub spread_squares: i64,
 }
 
-/// Details of one client's predictions.
+/// The evaluation statistics that one client reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Details {
-    /// Counts that are not 0; none for more than [`CLASSES`] classes.
+    /// Non-zero cells of the confusion matrix. Empty for more than [`CLASSES`] classes.
     pub confusion: Vec<Cell>,
-    /// Parts that are not empty.
+    /// Non-empty confidence bins.
     pub parts: Vec<ConfidenceBin>,
-    /// Parts of the axes of scores that are not empty; none for more than [`RANKED`] classes, and none from older
-    /// workers.
+    /// Non-empty score bins. Empty for more than [`RANKED`] classes, and in reports from older workers.
     pub scores: Vec<ScorePart>,
 }
 
 impl Details {
-    /// The details of a client's assessment.
+    /// Extracts the statistics to report from a client's prediction summary.
     pub fn of(seen: &Assessment) -> Self {
         let classes = seen.confusion.classes;
         let cell = |(at, count): (usize, &u64)| {
@@ -94,7 +96,8 @@ impl Details {
         Self { confusion: cells.collect(), parts, scores: seen.ranking.told().collect() }
     }
 
-    /// Whether a client that made `predictions` predictions, `correct` of them right, can have seen this.
+    /// Returns whether these statistics are consistent with a client that made `predictions` predictions,
+    /// `correct` of them correct.
     pub fn is_possible(&self, predictions: u64, correct: u64) -> bool {
         let all = sum(self.confusion.iter().map(|cell| cell.count));
         let hits = self.confusion.iter().filter(|cell| cell.label == cell.prediction).map(|cell| cell.count);
@@ -105,7 +108,7 @@ impl Details {
         let places = self.scores.iter().all(|told| told.class < RANKED as u32 && told.part < SCORES as u32);
         // Each prediction has a score for each class.
         let scored = sum(self.scores.iter().flat_map(|told| [told.positive, told.negative]));
-        // A prediction that is no number is in neither.
+        // The totals are only upper bounds, because non-finite predictions are left out of the counts.
         predictions <= PREDICTIONS
             && cells
             && parts
@@ -117,7 +120,7 @@ impl Details {
     }
 }
 
-/// The sum of the counts; `None` where it overflows.
+/// Returns the sum of the counts, or `None` on overflow.
 fn sum(mut counts: impl Iterator<Item = u64>) -> Option<u64> {
     counts.try_fold(0, u64::checked_add)
 }
@@ -135,17 +138,17 @@ impl ConfidenceBin {
     }
 }
 
-/// The sum of what clients told.
+/// The sum of the evaluation statistics of all clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
     cells: BTreeMap<(u32, u32), u64>,
-    /// Count, then the four sums.
+    /// For each confidence bin, the count and the four sums of `ConfidenceBin`.
     parts: BTreeMap<u32, (u64, [i128; 4])>,
     scores: Ranking,
 }
 
 impl Tally {
-    /// Takes in what a client told, which must be possible.
+    /// Adds a client's statistics, which must already be validated.
     pub fn add(&mut self, told: &Details) {
         for Cell { label, prediction, count } in &told.confusion {
             let sum = self.cells.entry((*label, *prediction)).or_default();
@@ -160,14 +163,14 @@ impl Tally {
         told.scores.iter().for_each(|part| self.scores.add_part(part));
     }
 
-    /// The area under the ROC curve of each class over all clients; none if one of them did not tell its scores, as
-    /// older workers do not.
+    /// Returns each class's AUC over all clients. The result is empty if any client sent no scores, as older
+    /// workers do.
     pub fn areas(&self) -> Vec<Option<f64>> {
         let counted = self.cells.values().fold(0_u64, |sum, count| sum.saturating_add(*count));
         if self.scores.predictions() == counted { self.scores.areas() } else { Vec::new() }
     }
 
-    /// Counts of (label, prediction) over all clients; `None` if nobody told.
+    /// Returns the confusion matrix over all clients, or `None` if no client reported one.
     pub fn confusion(&self) -> Option<Confusion> {
         let classes = self.cells.keys().map(|(label, prediction)| label.max(prediction) + 1).max()? as usize;
         let mut confusion = Confusion::new(classes);
@@ -177,8 +180,8 @@ impl Tally {
         Some(confusion)
     }
 
-    /// The calibration error of the most likely class, with as many parts of the axis as there are predictions
-    /// for (at most [`PARTS`]); `None` for fewer than two predictions.
+    /// Returns the top-1 calibration error, with a bin count suited to the number of predictions (at most
+    /// [`PARTS`]). Returns `None` for fewer than two predictions.
     pub fn calibration(&self) -> Option<Calibration> {
         let predictions = self.parts.values().fold(0_u64, |sum, (count, _)| sum.saturating_add(*count));
         let wanted = bins_for(predictions as usize, 1);
@@ -239,7 +242,7 @@ mod tests {
         let mut backwards = Tally::default();
         clients.iter().rev().for_each(|client| backwards.add(&Details::of(client)));
         assert_eq!(backwards, tally, "in any order");
-        // 510 predictions: 13 parts would do, 15 divides 60.
+        // 510 predictions need 13 bins, and 15 is the next divisor of 60.
         assert_eq!(tally.calibration().unwrap().bins, 15);
         tally.add(&Details { scores: Vec::new(), ..Details::of(&seen(9, 50)) });
         assert!(tally.areas().is_empty(), "an older worker told no scores");

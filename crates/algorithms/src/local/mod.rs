@@ -1,15 +1,16 @@
-//! The one local step that every federated method here is an instance of.
+//! The general local step, of which every algorithm's step is a special case.
 //!
-//! With `g` the mini-batch gradient, `s` its scale, `v` a vector that is constant during the round,
-//! `λ` the prox coefficient, `w₀` the round's start, `C` the clipping norm and `η` the learning rate:
+//! Let `g` be the mini-batch gradient, `s` its scale, `v` a vector that is constant during the round, `λ` the
+//! proximal coefficient, `w₀` the weights at the start of the round, `C` the clipping norm and `η` the
+//! learning rate. There are two forms:
 //!
 //! * `clean` (default): `w ← w − η ( clip(s·g) + v + λ (w − w₀) + wd·w )`
-//! * `compat`: `w ← w − η ( clip(s·g + v − λ w₀) + (wd + λ) w )`, as FL-Simulator's code does: the
-//!   prox term is split around the clip, which shrinks `w` where the clip is active.
+//! * `compat`: `w ← w − η ( clip(s·g + v − λ w₀) + (wd + λ) w )`, as in FL-Simulator's code. It splits the
+//!   proximal term around the clip, which shrinks `w` whenever clipping is active.
 //!
-//! `clip(x) = x · min(1, C / (‖x‖ + 1e-6))`, norm over the whole vector. Without an active clip the
-//! two agree. Where `g` is taken, and what an adaptive method makes of it, is in [`Probe`] and
-//! [`Update`]; [`LocalSteps`] does the steps of a round.
+//! Here `clip(x) = x · min(1, C / (‖x‖ + 1e-6))`, with the norm over the whole vector. The forms agree when
+//! clipping is inactive. [`Probe`] sets where `g` is evaluated, [`Update`] selects the optimiser, and
+//! [`LocalSteps`] runs the steps of a round.
 
 mod parts;
 mod pass;
@@ -31,19 +32,19 @@ use pass::{Pass, squares};
 pub struct LocalPlan<S = f32> {
     /// `s`, the scale of the mini-batch gradient.
     pub grad_scale: S,
-    /// `v`, added to every gradient of the round.
+    /// `v`, a correction that is added to every gradient of the round.
     pub shift: Option<Vector<S>>,
-    /// `λ`, the pull towards the round's start.
+    /// `λ`, the coefficient of the proximal term that pulls towards `w₀`.
     pub prox: S,
-    /// `w₀` is the received model plus this; absent: the model itself.
+    /// Offset added to the received model to get `w₀`. If absent, `w₀` is the received model.
     pub offset: Option<Vector<S>>,
-    /// Point at which the gradient is taken.
+    /// The point at which the gradient is evaluated.
     pub probe: Probe<S>,
-    /// Optimizer that moves the weights by the gradient.
+    /// The optimiser that updates the weights.
     pub update: Update<S>,
-    /// Whether the mean loss over the worker's examples at `w₀` is needed as well.
+    /// Whether the worker must also compute its mean loss at `w₀`.
     pub start_loss: bool,
-    /// Parts that no step changes, and whose gradient counts as zero.
+    /// Frozen parameter ranges. Steps leave them unchanged and treat their gradient as zero.
     pub frozen: Option<Ranges>,
 }
 
@@ -62,33 +63,34 @@ impl<S: Scalar> Default for LocalPlan<S> {
     }
 }
 
-/// Points at which the gradient of a step is taken. Every pass of a step uses the same mini-batch; scale, shift,
-/// clip, prox and weight decay act on the last pass alone.
+/// The points at which a step evaluates the gradient. All passes of a step use the same mini-batch. Scale,
+/// shift, clipping, the proximal term and weight decay apply only to the last pass.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Probe<S = f32> {
-    /// At `w`. One pass.
+    /// Evaluates the gradient at `w`, in one pass.
     Here,
-    /// At `w + e`, with `e` constant during the round (FedLESAM). One pass.
+    /// Evaluates the gradient at `w + e`, with `e` constant during the round (FedLESAM). Takes one pass.
     Fixed(Vector<S>),
-    /// At `w + ρ g / (‖g‖ + 1e-7)`, with `g` the gradient at `w` (SAM). Two passes.
+    /// Evaluates the gradient at `w + ρ g / (‖g‖ + 1e-7)`, where `g` is the gradient at `w` (SAM). Takes two
+    /// passes.
     Ascent {
-        /// `ρ`.
+        /// Perturbation radius `ρ`.
         rho: S,
     },
-    /// `(1 − α) g₁ + α g₂`, with `g₁` the gradient at `w` and `g₂` that at `w + ρ g₁`, not normalised
-    /// (FedSpeed as published). Two passes.
+    /// Uses `(1 − α) g₁ + α g₂`, where `g₁` is the gradient at `w` and `g₂` is the gradient at `w + ρ g₁`,
+    /// without normalisation (FedSpeed as published). Takes two passes.
     Merged {
-        /// `ρ`.
+        /// Ascent step size `ρ`.
         rho: S,
-        /// `α`.
+        /// Weight `α` of the second gradient.
         merge: S,
     },
-    /// At `w + e` with `e = ρ q / (‖q‖ + 1e-7)`, `q = g − μ − s`; then `μ ← μ + e − s` (FedSMOO). Two
-    /// passes. The run ends with `μ` as [`DUAL`].
+    /// Evaluates the gradient at `w + e`, where `e = ρ q / (‖q‖ + 1e-7)` and `q = g − μ − s`, then sets `μ ←
+    /// μ + e − s` (FedSMOO). Takes two passes. The local run returns the final `μ` as [`DUAL`].
     Dynamic {
-        /// `ρ`.
+        /// Perturbation radius `ρ`.
         rho: S,
-        /// `μ` before the first step.
+        /// The dual variable `μ` before the first step.
         dual: Vector<S>,
         /// `s`, the server's perturbation.
         anchor: Vector<S>,
@@ -96,7 +98,7 @@ pub enum Probe<S = f32> {
 }
 
 impl<S: Scalar> Probe<S> {
-    /// Gradients of a step.
+    /// Returns the number of gradient evaluations per step.
     pub fn passes(&self) -> u64 {
         match self {
             Self::Here | Self::Fixed(_) => 1,
@@ -104,91 +106,94 @@ impl<S: Scalar> Probe<S> {
         }
     }
 
-    /// SAM; without a perturbation it is one pass at `w`.
+    /// Returns the SAM probe, or a single pass at `w` if `rho` is 0.
     pub fn ascent(rho: S) -> Self {
         if rho == S::ZERO { Self::Here } else { Self::Ascent { rho } }
     }
 
-    /// FedSpeed's merge; without a perturbation or a share it is one pass at `w`.
+    /// Returns FedSpeed's probe, or a single pass at `w` if `rho` or `merge` is 0.
     pub fn merged(rho: S, merge: S) -> Self {
         if rho == S::ZERO || merge == S::ZERO { Self::Here } else { Self::Merged { rho, merge } }
     }
 }
 
-/// Name of what [`Probe::Dynamic`] carries out of a run.
+/// Name of the dual variable that [`Probe::Dynamic`] returns in `LocalRun::carried`.
 pub const DUAL: &str = "mu";
-/// Name of what [`Update::Amsgrad`] carries out of a run.
+/// Name of the second moment that [`Update::Amsgrad`] returns in `LocalRun::carried`.
 pub const SECOND: &str = "v";
 
-/// Optimizer of the local steps. Its gradient `G` is scaled and clipped, with shift and prox.
+/// The optimiser of the local steps. `G` denotes the scaled and clipped gradient plus the shift and the
+/// proximal term.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Update<S = f32> {
-    /// `w ← w − η (G + wd·w)`.
+    /// Plain SGD: `w ← w − η (G + wd·w)`.
     Sgd,
-    /// FedLADA: `m ← β₁ m + (1−β₁) G`, `v ← β₂ v + (1−β₂) G²`, `v̂ ← max(v̂, v)`,
-    /// `w ← w − η ( α m/√v̂ + (1−α) g_a + wd·w )`; `m` starts at 0, `v` and `v̂` at `second`, which must
-    /// be positive. The run ends with `v̂` as [`SECOND`].
+    /// FedLADA's step: `m ← β₁ m + (1−β₁) G`, `v ← β₂ v + (1−β₂) G²`, `v̂ ← max(v̂, v)`, `w ← w − η ( α
+    /// m/√v̂ + (1−α) g_a + wd·w )`. `m` starts at 0. `v` and `v̂` start at `second`, which must be positive.
+    /// The local run returns the final `v̂` as [`SECOND`].
     Amsgrad {
-        /// `β₁`.
+        /// Decay `β₁` of the first moment.
         beta1: S,
-        /// `β₂`.
+        /// Decay `β₂` of the second moment.
         beta2: S,
-        /// `α`.
+        /// Weight `α` of the local adaptive direction.
         mix: S,
         /// `v` and `v̂` before the first step.
         second: Vector<S>,
         /// `g_a`, the mean direction of the last round.
         global: Vector<S>,
     },
-    /// SGD, and then `w ← sign(w) max(|w| − η κ, 0)` in each element: the proximal step of `κ ‖w‖₁`.
+    /// An SGD step followed by `w ← sign(w) max(|w| − η κ, 0)` in each element, which is the proximal step of
+    /// `κ ‖w‖₁`.
     Sparse {
-        /// `κ`.
+        /// L1 coefficient `κ`.
         threshold: S,
     },
-    /// Heavy ball from rest: `w⁺ = w − η (G + wd·w) + θ (w − w⁻)`, with `w⁻ = w₀` before the first step
-    /// (Polyak 1964; DFedAvgM). While η is constant, as in a round, that is `torch.optim.SGD` with momentum.
+    /// Heavy-ball momentum, reset each round: `w⁺ = w − η (G + wd·w) + θ (w − w⁻)`, with `w⁻ = w₀` before the
+    /// first step (Polyak 1964; DFedAvgM). Since η is constant within a round, this equals `torch.optim.SGD`
+    /// with momentum.
     HeavyBall {
-        /// `θ`.
+        /// Momentum coefficient `θ`.
         momentum: S,
     },
-    /// Nesterov's momentum from rest, as `torch.optim.SGD` has it: `b ← θ b + G + wd·w`,
-    /// `w ← w − η (G + wd·w + θ b)`.
+    /// Nesterov momentum, reset each round, as in `torch.optim.SGD`: `b ← θ b + G + wd·w`, `w ← w − η (G +
+    /// wd·w + θ b)`.
     Nesterov {
-        /// `θ`.
+        /// Momentum coefficient `θ`.
         momentum: S,
     },
-    /// Adam from rest (Kingma and Ba 2015), as `torch.optim.Adam` has it: with `H = G + wd·w` in step t,
-    /// `m ← β₁ m + (1−β₁) H`, `v ← β₂ v + (1−β₂) H²`, `w ← w − η (m / (1−β₁ᵗ)) / (√(v / (1−β₂ᵗ)) + ε)`. It clips as
-    /// `clean` does.
+    /// Adam (Kingma and Ba 2015), reset each round, as in `torch.optim.Adam`. In step t, with `H = G + wd·w`:
+    /// `m ← β₁ m + (1−β₁) H`, `v ← β₂ v + (1−β₂) H²`, `w ← w − η (m / (1−β₁ᵗ)) / (√(v / (1−β₂ᵗ)) + ε)`.
+    /// Clipping always uses the `clean` form.
     Adam {
-        /// `β₁`.
+        /// Decay `β₁` of the first moment.
         beta1: S,
-        /// `β₂`.
+        /// Decay `β₂` of the second moment.
         beta2: S,
-        /// `ε`.
+        /// The term `ε` added to the denominator.
         epsilon: S,
-        /// Weight decay as in `torch.optim.AdamW` (Loshchilov and Hutter 2019): `H = G`, and
-        /// `w ← (1 − η wd) w` before the step.
+        /// Whether to decouple weight decay as in `torch.optim.AdamW` (Loshchilov and Hutter 2019): `H = G`,
+        /// and `w ← (1 − η wd) w` before the step.
         decoupled: bool,
     },
-    /// Formulas of one's own. They clip as `clean` does.
+    /// The step of a custom algorithm, given as formulas. Clipping always uses the `clean` form.
     Own(OwnStep<S>),
 }
 
-/// Step size and regularisation of one round; constant inside the round.
+/// The learning rate and regularisation settings of one round, constant within the round.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct StepSize<S = f32> {
     /// Learning rate.
     pub lr: S,
-    /// Weight decay, outside the clip.
+    /// Weight decay coefficient. The decay term is not clipped.
     pub weight_decay: S,
     /// Clipping norm `C`.
     pub clip: Option<S>,
-    /// The `compat` form above instead of the `clean` one.
+    /// Whether to use the `compat` form of the step instead of the `clean` form.
     pub compat: bool,
 }
 
-/// One local step by [`Update::Sgd`], in place. `grad` is used as scratch and left undefined.
+/// Applies one [`Update::Sgd`] step in place. `grad` is used as scratch space and left undefined.
 ///
 /// # Panics
 /// If the four vectors differ in length.
@@ -196,7 +201,7 @@ pub fn step<S: Scalar>(w: &mut [S], grad: &mut [S], start: &[S], plan: &LocalPla
     S::step(w, grad, start, plan, size);
 }
 
-/// Generic form of [`step`].
+/// Implements [`step`] for any scalar type.
 pub(crate) fn step_of<S: Scalar>(
     w: &mut [S],
     grad: &mut [S],
@@ -208,7 +213,7 @@ pub(crate) fn step_of<S: Scalar>(
     pass.run(StepSlices::whole(w, grad, &mut []), &OneThread);
 }
 
-/// L2 norm, accumulated in `f64` over parts in a fixed order.
+/// Returns the L2 norm, accumulated in `f64` over chunks in a fixed order.
 #[inline(never)]
 pub fn norm<S: Scalar>(x: &[S]) -> f64 {
     x.chunks(PART).map(squares).fold(0.0, |sum, part| sum + part).sqrt()

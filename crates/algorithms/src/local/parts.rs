@@ -1,23 +1,24 @@
-//! Cuts the vectors of a local step into parts, for threads that the caller has.
+//! Splits the vectors of a local step into chunks that run on the caller's threads.
 //!
-//! One core does not reach the speed of memory on a large machine. Parts have a fixed length, and what is summed over
-//! them is added up in their order, so that threads never show in a result.
+//! One core cannot saturate the memory bandwidth of a large machine. Chunks have a fixed length and their
+//! partial sums are added in order, so results do not depend on the threads.
 
-/// Scalars of a part: enough to outweigh waking a thread. Part of the definition of a norm.
+/// Elements per chunk, enough to outweigh the cost of waking a thread. Changing it changes the rounding of
+/// norms.
 pub(super) const PART: usize = 1 << 20;
-/// Most vectors that a built-in update keeps beside the weights.
+/// Maximum number of state vectors that a built-in optimiser keeps.
 const KEPT: usize = 3;
 
-/// An independent piece of a pass.
+/// An independent task within one pass over the vectors.
 pub type StepTask<'a> = Box<dyn FnOnce() + Send + 'a>;
 
-/// Threads on which the passes of a step run.
+/// An executor for the tasks of a local step.
 pub trait Threads {
-    /// Does all tasks, in any order.
+    /// Runs all tasks to completion, in any order.
     fn run(&self, tasks: Vec<StepTask<'_>>);
 }
 
-/// The caller's thread alone.
+/// An executor that runs every task on the calling thread.
 #[derive(Debug, Clone, Copy)]
 pub struct OneThread;
 
@@ -29,14 +30,14 @@ impl Threads for OneThread {
     }
 }
 
-/// The same range of all vectors that a step writes.
+/// Matching slices of all the vectors that a step writes.
 #[derive(Debug)]
 pub(super) struct StepSlices<'a, S> {
-    /// Place of the first scalar in the model.
+    /// Index in the model of the first element.
     pub(super) first: usize,
     pub(super) w: &'a mut [S],
     pub(super) grad: &'a mut [S],
-    /// State of the update; vectors that it does not have are empty.
+    /// Optimiser state. Unused vectors are empty.
     pub(super) kept: [&'a mut [S]; KEPT],
 }
 
@@ -46,7 +47,7 @@ impl<'a, S: Send> StepSlices<'a, S> {
         Self { first: 0, w, grad, kept: std::array::from_fn(|_| kept.next().unwrap_or_default()) }
     }
 
-    /// Lends the part.
+    /// Reborrows the slices for a shorter lifetime.
     pub(super) fn reborrow(&mut self) -> StepSlices<'_, S> {
         StepSlices {
             first: self.first,
@@ -56,12 +57,12 @@ impl<'a, S: Send> StepSlices<'a, S> {
         }
     }
 
-    /// The same range of a vector that is only read; nothing of one that is empty.
+    /// Returns the matching slice of a read-only vector, or an empty slice if the vector is empty.
     pub(super) fn of<'b>(&self, vector: &'b [S]) -> &'b [S] {
         if vector.is_empty() { vector } else { &vector[self.first..][..self.w.len()] }
     }
 
-    /// Takes at most `length` scalars off the front.
+    /// Splits off and returns up to `length` elements from the front.
     pub(super) fn take(&mut self, length: usize) -> Self {
         let taken = Self {
             first: self.first,
@@ -73,7 +74,7 @@ impl<'a, S: Send> StepSlices<'a, S> {
         taken
     }
 
-    /// Calls `f` with each part, and adds up what it gives.
+    /// Calls `f` on each chunk and returns the sum of the results.
     pub(super) fn sum(mut self, threads: &dyn Threads, f: &(dyn Fn(StepSlices<'_, S>) -> f64 + Sync)) -> f64 {
         if self.w.len() <= PART {
             return f(self);
@@ -88,7 +89,7 @@ impl<'a, S: Send> StepSlices<'a, S> {
     }
 }
 
-/// Takes at most `length` scalars off a slice.
+/// Splits off and returns up to `length` elements from the front of a slice.
 #[allow(clippy::mut_mut, reason = "the slice itself becomes shorter")]
 fn front<'a, S>(rest: &mut &'a mut [S], length: usize) -> &'a mut [S] {
     rest.split_off_mut(..length.min(rest.len())).unwrap_or_default()

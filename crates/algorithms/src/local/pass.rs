@@ -1,7 +1,8 @@
-//! The passes of one local step over weights, gradient and the update's state.
+//! The loops of one local step over the weights, the gradient and the optimiser state.
 //!
-//! A large model is bound by memory, so each vector passes by once: what an update does in several loops it does block
-//! by block, in the nearest cache. Only a clip needs a pass of its own before, for the norm.
+//! Large models are memory-bound, so each vector is traversed once. An optimiser that needs several loops
+//! runs them block by block, while the block is in cache. Only clipping needs an extra pass beforehand, to
+//! compute the norm.
 
 #![allow(
     clippy::inline_always,
@@ -16,22 +17,23 @@ use crate::{axpy, scalar::Scalar, scale};
 use libm::pow;
 use simd::vectorised;
 
-/// Scalars of each vector that go through the loops of an update together.
+/// Number of elements per vector that the optimiser's loops process at a time.
 const BLOCK: usize = 1_024;
 
-/// Everything that a step only reads.
+/// The read-only inputs of a step.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pass<'a, S> {
     pub(super) start: &'a [S],
     pub(super) plan: &'a LocalPlan<S>,
-    /// The update to apply, whichever the plan names. For [`Update::Own`] the gradient is prepared and nothing moves.
+    /// The optimiser to apply, overriding the plan's. [`Update::Own`] only prepares the gradient and leaves
+    /// the weights unchanged.
     pub(super) update: &'a Update<S>,
     pub(super) size: &'a StepSize<S>,
-    /// Steps before this one.
+    /// Number of steps already taken.
     pub(super) steps: u32,
 }
 
-/// Shares of their sizes that Adam's moments have reached, which began at 0.
+/// Adam's bias correction terms `1 − βᵗ`, which compensate for moments that start at 0.
 #[derive(Debug, Clone, Copy, Default)]
 struct BiasCorrection {
     first: f64,
@@ -39,10 +41,10 @@ struct BiasCorrection {
 }
 
 impl<S: Scalar> Pass<'_, S> {
-    /// Moves the weights; the gradient is scratch.
+    /// Updates the weights, using the gradient as scratch space.
     ///
     /// # Panics
-    /// Panics if the vectors differ in length.
+    /// If the vectors differ in length.
     #[inline(never)]
     pub(super) fn run(&self, mut whole: StepSlices<'_, S>, threads: &dyn Threads) {
         let length = whole.w.len();
@@ -78,13 +80,13 @@ impl<S: Scalar> Pass<'_, S> {
         self.plan.shift.as_ref().map_or(&[], |shift| shift.as_slice())
     }
 
-    /// Tells whether shift and prox term are split around the clip.
+    /// Returns whether the step uses the `compat` form, which splits the proximal term around the clip.
     fn is_compat(&self) -> bool {
         self.size.compat
             && !matches!(self.update, Update::Adam { .. } | Update::Amsgrad { .. } | Update::Own(_))
     }
 
-    /// Turns the gradient into what is clipped.
+    /// Transforms the gradient into the vector to be clipped.
     fn prepare(&self, part: &mut StepSlices<'_, S>) {
         if self.plan.grad_scale != S::ONE {
             scale(part.grad, self.plan.grad_scale);
@@ -105,7 +107,7 @@ impl<S: Scalar> Pass<'_, S> {
         }
     }
 
-    /// Leaves the prepared gradient clipped and shifted.
+    /// Clips the prepared gradient by `factor` and adds the shift.
     fn correct(&self, block: &mut StepSlices<'_, S>, factor: S) {
         if factor != S::ONE {
             scale(block.grad, factor);
@@ -148,7 +150,7 @@ impl<S: Scalar> Pass<'_, S> {
         }
     }
 
-    /// Plain SGD. Vectors whose term is zero are not read.
+    /// Applies plain SGD, without reading vectors whose term is zero.
     #[inline(always)]
     fn descend(&self, block: &mut StepSlices<'_, S>, factor: S) {
         let StepSize { lr, weight_decay, .. } = *self.size;
@@ -175,7 +177,8 @@ impl<S: Scalar> Pass<'_, S> {
         }
     }
 
-    /// A heavy ball, or Nesterov's. Keeps `−η b`: for a heavy ball `w − w⁻`.
+    /// Applies heavy-ball or Nesterov momentum. The state vector is `−η b`, which for heavy ball equals `w −
+    /// w⁻`.
     #[inline(always)]
     fn momentum_step(&self, mut block: StepSlices<'_, S>, factor: S, momentum: S) {
         let mut before = [S::ZERO; BLOCK];
@@ -189,7 +192,7 @@ impl<S: Scalar> Pass<'_, S> {
         }
     }
 
-    /// Keeps the first and the second moment.
+    /// Applies Adam. The state vectors are the first and second moments.
     #[inline(always)]
     fn adam(&self, block: StepSlices<'_, S>, bias: BiasCorrection) {
         let Update::Adam { beta1, beta2, epsilon, decoupled } = *self.update else { return };
@@ -199,7 +202,8 @@ impl<S: Scalar> Pass<'_, S> {
         let root = S::of(bias.second.sqrt());
         let (inside, outside) =
             if decoupled { (S::ZERO, S::ONE - lr * weight_decay) } else { (weight_decay, S::ONE) };
-        // Without a prox term any finite vector that is in the cache will do.
+        // Without a proximal term `start` is multiplied by zero, so use a finite vector that is already in
+        // cache.
         let start = if prox == S::ZERO { &*block.grad } else { block.of(self.start) };
         let [first, second, _] = block.kept;
         let each = block.w.iter_mut().zip(&*block.grad).zip(start);
@@ -211,7 +215,7 @@ impl<S: Scalar> Pass<'_, S> {
         }
     }
 
-    /// Keeps both moments, and the largest second one so far.
+    /// Applies AMSGrad. The state vectors are both moments and the running maximum of the second.
     #[inline(always)]
     fn amsgrad(&self, block: StepSlices<'_, S>) {
         let Update::Amsgrad { beta1, beta2, mix, ref global, .. } = *self.update else { return };
@@ -231,7 +235,7 @@ impl<S: Scalar> Pass<'_, S> {
     }
 }
 
-/// `w ← sign(w) max(|w| − by, 0)`.
+/// Applies soft thresholding: `w ← sign(w) max(|w| − by, 0)`.
 #[inline(always)]
 fn shrink<S: Scalar>(w: &mut [S], by: S) {
     for w in w {
@@ -245,7 +249,7 @@ fn shrink<S: Scalar>(w: &mut [S], by: S) {
     }
 }
 
-/// Sum of squares, in eight lanes of `f64`.
+/// Returns the sum of squares, accumulated in eight `f64` lanes.
 #[inline(never)]
 pub(super) fn squares<S: Scalar>(x: &[S]) -> f64 {
     let (chunks, rest) = x.as_chunks::<8>();

@@ -1,37 +1,40 @@
-//! How far local steps reach: with momentum a gradient goes on moving the weights after its own step, so that a run of
-//! K steps is as long as one of more plain steps. A rule that makes a mean gradient of a change divides by that number;
-//! with K in its place SCAFFOLD diverges.
+//! The effective number of local steps under momentum.
+//!
+//! With momentum, a gradient keeps moving the weights after its own step, so K steps travel as far as a
+//! larger number of plain SGD steps. An algorithm that converts a weight change into a mean gradient must
+//! divide by that number. SCAFFOLD diverges if it divides by K.
 
 use super::Update;
 use crate::Scalar;
 
-/// Momentum of plain steps, from rest.
+/// The settings of SGD momentum that starts from zero velocity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Momentum {
-    /// Bits of `θ`, so that two of them can be compared.
+    /// The bit pattern of `θ`, stored as an integer so that the type can implement `Eq`.
     theta: u32,
     nesterov: bool,
 }
 
 impl Momentum {
-    /// Momentum of [`Update::HeavyBall`], or of [`Update::Nesterov`].
+    /// Creates the settings for [`Update::HeavyBall`], or for [`Update::Nesterov`] if `nesterov` is set.
     pub fn new(theta: f32, nesterov: bool) -> Self {
         Self { theta: theta.to_bits(), nesterov }
     }
 
-    /// Sum of the weights with which the gradients of `steps` steps count.
+    /// Returns the effective number of steps: the total weight of all gradients after `steps` steps.
     pub fn reach(self, steps: u32) -> f64 {
         reach(f64::from(f32::from_bits(self.theta)), self.nesterov, steps)
     }
 
-    /// Learning rate with which as many plain steps lead as far as `steps` of these with `lr`.
+    /// Returns the learning rate at which `steps` plain SGD steps travel as far as `steps` momentum steps at
+    /// `lr`.
     pub fn plain_lr(self, steps: u32, lr: f32) -> f32 {
         let steps = steps.max(1);
         (f64::from(lr) * self.reach(steps) / f64::from(steps)) as f32
     }
 }
 
-/// `Σ_m (1 − θ^m) / (1 − θ)` for m from 1 to K, with Nesterov's momentum from 2 to K + 1.
+/// Returns `Σ_m (1 − θ^m) / (1 − θ)` for m from 1 to K, or from 2 to K + 1 with Nesterov momentum.
 fn reach(theta: f64, nesterov: bool, steps: u32) -> f64 {
     let k = f64::from(steps);
     let rest = 1.0 - theta;
@@ -40,7 +43,8 @@ fn reach(theta: f64, nesterov: bool, steps: u32) -> f64 {
 }
 
 impl<S: Scalar> Update<S> {
-    /// Plain steps that are as long as so many of these; their own number where there is no such thing.
+    /// Returns the number of plain SGD steps equivalent to `steps` steps. It is `steps` except for heavy-ball
+    /// and Nesterov momentum.
     pub fn reach(&self, steps: u32) -> f64 {
         match self {
             Self::HeavyBall { momentum } => reach(momentum.wide(), false, steps),

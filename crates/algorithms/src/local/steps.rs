@@ -1,5 +1,5 @@
-//! The local steps of one round, by a plan. The caller gives gradients, and nothing else: daemons,
-//! simulator and tests differ in where gradients come from only.
+//! Runs the local steps of one round according to a plan. The caller supplies only the gradients, so the
+//! daemons, the simulator and the tests share everything else.
 
 use super::{
     DUAL, LocalPlan, OneThread, Probe, SECOND, StepSize, Threads, Update, norm, parts::StepSlices, pass::Pass,
@@ -7,10 +7,12 @@ use super::{
 use crate::{LocalRun, Vector, Vectors, axpy, own::StepFacts, scalar::Scalar};
 use std::{ops::DerefMut, sync::Arc};
 
-/// A local run under way. Memory: `2d`, and `d` for each of: an offset, a probe that is not
-/// [`Probe::Here`], a merge, `μ`, a momentum; `3d` for [`Update::Amsgrad`], `2d` for [`Update::Adam`].
+/// A local training run in progress.
 ///
-/// `M` holds weights and gradient: where another process computes gradients, memory that it sees, too.
+/// It uses `2d` elements of memory, plus `d` for each of: an offset, a probe other than [`Probe::Here`], a
+/// merged gradient, `μ` and momentum. [`Update::Amsgrad`] adds `3d` and [`Update::Adam`] adds `2d`.
+///
+/// `M` stores the weights and the gradient. It is shared memory if another process computes the gradients.
 #[derive(Debug)]
 pub struct LocalSteps<S = f32, M = Vec<S>> {
     w: M,
@@ -18,18 +20,18 @@ pub struct LocalSteps<S = f32, M = Vec<S>> {
     optimizer: LocalOptimizer<S>,
 }
 
-/// State of a local run beside weights and gradient, with the passes of a step.
+/// The state and update logic of a local run, apart from the weights and the gradient.
 ///
-/// It knows neither the memory nor the source of gradients, and the methods with passes are never inlined, so that all
-/// callers share the copy that is compiled for speed (see `[profile.quick]`).
+/// It is independent of the storage type and the gradient source, and its vector loops are never inlined. All
+/// callers therefore share the one copy that is compiled with optimisation (see `[profile.quick]`).
 #[derive(Debug)]
 struct LocalOptimizer<S> {
     start: Vector<S>,
-    /// Point of the last pass, if not at `w`.
+    /// The perturbed weights at which the last gradient is evaluated, if they differ from `w`.
     probe: Vec<S>,
-    /// `g₁` of a merge, `μ` of FedSMOO.
+    /// The first gradient `g₁` for FedSpeed, or `μ` for FedSMOO.
     kept: Vec<S>,
-    /// Vectors that the update keeps from step to step: a velocity, moments, or what a step of one's own carries.
+    /// Optimiser state kept between steps: a velocity, moments, or the vectors of a custom step.
     state: Vec<Vec<S>>,
     plan: LocalPlan<S>,
     size: StepSize<S>,
@@ -37,10 +39,10 @@ struct LocalOptimizer<S> {
 }
 
 impl<S: Scalar> LocalSteps<S> {
-    /// A run before its first step, from the received model.
+    /// Starts a local run from the received model.
     ///
     /// # Panics
-    /// If a vector of the plan has another length than the model.
+    /// If a vector of the plan differs in length from the model.
     pub fn new(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>) -> Self {
         let optimizer = LocalOptimizer::new(model, plan, size);
         Self { w: optimizer.start.to_vec(), grad: vec![S::ZERO; model.len()], optimizer }
@@ -48,10 +50,11 @@ impl<S: Scalar> LocalSteps<S> {
 }
 
 impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
-    /// A run before its first step, with the memory for weights and gradient; its content does not matter.
+    /// Starts a local run that stores the weights and the gradient in `memory`, whose initial content is
+    /// ignored.
     ///
     /// # Panics
-    /// If the memory or a vector of the plan has another length than the model.
+    /// If the memory or a vector of the plan differs in length from the model.
     pub fn within(model: &Vector<S>, plan: &LocalPlan<S>, size: StepSize<S>, memory: [M; 2]) -> Self {
         let [mut w, grad] = memory;
         let optimizer = LocalOptimizer::new(model, plan, size);
@@ -60,29 +63,29 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         Self { w, grad, optimizer }
     }
 
-    /// The weights after the steps so far.
+    /// Returns the current weights.
     pub fn weights(&self) -> &[S] {
         &self.w
     }
 
-    /// Steps done.
+    /// Returns the number of steps taken.
     pub fn steps(&self) -> u32 {
         self.optimizer.steps
     }
 
-    /// One step on one mini-batch. `gradient` overwrites its second argument by the gradient at its
-    /// first, and is called once or twice; what it measured at its first call is given back.
+    /// Takes one step on one mini-batch. `gradient(w, grad)` must overwrite `grad` with the gradient at `w`.
+    /// It is called once or twice, and the result of its first call is returned.
     ///
     /// # Errors
-    /// Those of `gradient`; the step is then not done.
+    /// Returns any error from `gradient`, in which case the step is not taken.
     pub fn step<T, E>(&mut self, gradient: impl FnMut(&[S], &mut [S]) -> Result<T, E>) -> Result<T, E> {
         self.step_on(&OneThread, gradient)
     }
 
-    /// Does [`Self::step`] with the update of a large model on several threads, which give the same bytes.
+    /// Like [`Self::step`], but updates a large model on several threads. The result is bit-identical.
     ///
     /// # Errors
-    /// Those of `gradient`; the step is then not done.
+    /// Returns any error from `gradient`, in which case the step is not taken.
     pub fn step_on<T, E>(
         &mut self,
         threads: &dyn Threads,
@@ -99,7 +102,7 @@ impl<S: Scalar, M: DerefMut<Target = [S]> + Into<Vec<S>>> LocalSteps<S, M> {
         Ok(measured)
     }
 
-    /// The finished run, for [`crate::Algorithm::finish`].
+    /// Ends the run and returns the input for [`crate::Algorithm::finish`].
     pub fn finish(self) -> LocalRun<S> {
         let Self { w, mut optimizer, .. } = self;
         let mut carried = Vectors::new();
@@ -156,7 +159,7 @@ impl<S: Scalar> LocalOptimizer<S> {
         Self { start, probe: vec![S::ZERO; probes], kept, state, plan: plan.clone(), size, steps: 0 }
     }
 
-    /// Point at which the first gradient of a step is taken.
+    /// Returns the point at which a step's first gradient is evaluated.
     #[inline(never)]
     fn first_point<'a>(&'a mut self, w: &'a [S]) -> &'a [S] {
         let Probe::Fixed(e) = &self.plan.probe else { return w };
@@ -164,7 +167,7 @@ impl<S: Scalar> LocalOptimizer<S> {
         &self.probe
     }
 
-    /// Point at which the second gradient is taken, from the first.
+    /// Computes the point for the second gradient from the first gradient.
     #[inline(never)]
     fn second_point(&mut self, w: &[S], grad: &mut [S]) -> &[S] {
         let Self { probe, kept, .. } = self;
@@ -189,14 +192,14 @@ impl<S: Scalar> LocalOptimizer<S> {
         probe
     }
 
-    /// Sets the gradient of frozen parts to zero.
+    /// Zeroes the gradient of the frozen parameters.
     fn freeze(&self, grad: &mut [S]) {
         for range in self.plan.frozen.iter().flat_map(|ranges| ranges.iter()) {
             grad[range.clone()].fill(S::ZERO);
         }
     }
 
-    /// Moves the weights by the last gradient of a step.
+    /// Updates the weights with the step's last gradient.
     #[inline(never)]
     fn update(&mut self, w: &mut [S], grad: &mut [S], threads: &dyn Threads) {
         if let Probe::Merged { merge, .. } = self.plan.probe {
@@ -219,7 +222,7 @@ impl<S: Scalar> LocalOptimizer<S> {
     }
 }
 
-/// `to = w + a · e`.
+/// Sets `to = w + a · e`.
 fn place<S: Scalar>(to: &mut [S], w: &[S], a: S, e: &[S]) {
     assert!(to.len() == w.len() && to.len() == e.len(), "probe: lengths differ");
     for ((to, w), e) in to.iter_mut().zip(w).zip(e) {
@@ -227,7 +230,7 @@ fn place<S: Scalar>(to: &mut [S], w: &[S], a: S, e: &[S]) {
     }
 }
 
-/// `ρ / (‖g‖ + 1e-7)`.
+/// Returns `ρ / (‖g‖ + 1e-7)`, the factor that scales `g` to length `ρ`.
 fn reach<S: Scalar>(rho: S, g: &[S]) -> S {
     S::of(rho.wide() / (norm(g) + 1e-7))
 }

@@ -1,4 +1,4 @@
-//! The step against its formula, each probe and update against its own.
+//! Checks the local step, and each probe and optimiser, against its formula.
 
 use super::*;
 use crate::LocalRun;
@@ -18,7 +18,7 @@ fn run(plan: &LocalPlan, size: &StepSize) -> Vec<f32> {
 fn clean_clips_the_loss_gradient_alone() {
     let plan = LocalPlan { shift: Some(Arc::new(vec![1.0, 0.0, 0.0])), prox: 0.5, ..LocalPlan::default() };
     let got = run(&plan, &SIZE);
-    // clip: (0.6, 0.8, 0); + shift; + 0.5 (w - start); + 0.01 w
+    // The terms are the clipped gradient (0.6, 0.8, 0), the shift, 0.5 (w - start) and 0.01 w.
     let want = [1.5 - 0.1 * (0.6 + 1.0 + 0.25 + 0.015), -1.0 - 0.1 * (0.8 + 0.5 - 0.01), -0.1 * -0.25];
     for (got, want) in got.iter().zip(want) {
         assert!((got - want).abs() < 1e-6, "{got} {want}");
@@ -58,7 +58,7 @@ fn norm_counts_every_element() {
     assert!((norm(&x) - 2_870.0_f64.sqrt()).abs() < 1e-9);
 }
 
-/// Gradient `2 w`, and where it was asked for.
+/// Runs `plan` with the gradient `2 w`. Returns the points at which it was evaluated, and the finished run.
 fn asked(plan: &LocalPlan, steps: usize) -> (Vec<Vec<f32>>, LocalRun) {
     let size = StepSize { lr: 0.1, weight_decay: 0.0, clip: None, compat: false };
     let mut local_steps = LocalSteps::new(&Arc::new(vec![0.6, -0.8]), plan, size);
@@ -96,7 +96,7 @@ fn an_offset_moves_the_start_and_the_centre() {
     let (points, run) = asked(&LocalPlan { offset, prox: 5.0, ..LocalPlan::default() }, 1);
     assert_eq!(points[0], *run.start);
     near(&run.start, [0.7, -0.6]);
-    // At the start the pull towards it is zero.
+    // The proximal term is zero at the start.
     near(&run.end, [0.56, -0.48]);
 }
 
@@ -190,7 +190,7 @@ fn a_heavy_ball_starts_from_rest_and_remembers_every_part_of_a_step() {
     }
 }
 
-/// The clean step, a pass for each term.
+/// Computes the `clean` step with a separate pass for each term, as a reference.
 fn by_passes(w: &mut [f32], grad: &mut [f32], start: &[f32], plan: &LocalPlan, size: &StepSize) {
     crate::scale(grad, plan.grad_scale);
     let factor = size.clip.map_or(1.0, |clip| (f64::from(clip) / (norm(grad) + 1e-6)).min(1.0) as f32);
@@ -232,7 +232,7 @@ fn one_pass_gives_the_bits_of_several() {
     }
 }
 
-/// Does the last task first.
+/// An executor that runs tasks in reverse order.
 struct Backwards;
 
 impl Threads for Backwards {
@@ -241,7 +241,7 @@ impl Threads for Backwards {
     }
 }
 
-/// Weights after two steps on a model that repeats seven scalars, as do all its vectors.
+/// Returns the weights after two steps, where the model and all other vectors repeat the same seven values.
 fn periodic(
     length: usize,
     update: fn(Vector) -> Update,

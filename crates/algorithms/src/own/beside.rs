@@ -1,6 +1,9 @@
-//! A server step that no formula says: a decomposition, a solver, a model. Its rule reads what comes back as `next.NAME`
-//! among the means of the round, and is otherwise one like any other. Who computes it is the affair of whoever closes
-//! the round.
+//! External server steps, for custom algorithms whose server update cannot be written as formulas (a
+//! decomposition, a solver or a model).
+//!
+//! The caller that closes the round supplies the implementation. Its results are added to the round's means
+//! as `next.NAME`, where the algorithm's formulas read them. In all other respects the algorithm works like
+//! any other.
 
 use super::{
     error::ServerStepError,
@@ -9,29 +12,30 @@ use super::{
 use crate::{MODEL, RoundFacts, Vector, Vectors, parts::mean::server_vector, scale};
 use std::fmt::Debug;
 
-/// Times that a step is tried before the round counts as impossible.
+/// Number of attempts at a server step before the round fails.
 pub(super) const TRIES: u32 = 3;
 
-/// A step that is to be computed.
+/// The inputs of an external server step.
 #[derive(Debug, Clone, Copy)]
 pub struct ServerQuestion<'a> {
-    /// The rule, with the values of its keys.
+    /// The custom algorithm, with its hyperparameter values.
     pub program: &'a Program,
-    /// The server's vectors; the rule's own are [`MODEL`] and those of [`Program::server`].
+    /// The server vectors. The algorithm's own are [`MODEL`] and those listed by [`Program::server`].
     pub server: &'a Vectors,
-    /// The means that the rule reads.
+    /// The means that the algorithm reads.
     pub means: &'a Vectors,
-    /// Facts of the round.
+    /// Metadata of the round.
     pub facts: &'a RoundFacts,
 }
 
-/// Somebody who computes server steps. Equal questions have equal answers, whatever was asked before.
+/// An external implementation of server steps. Equal inputs must give equal results, regardless of earlier
+/// calls.
 pub trait ServerStep: Send + Sync + Debug {
-    /// The vectors after the round, by the names that they have before it. It may take long, and is given up once
-    /// nobody `waits`.
+    /// Computes the server vectors after the round, under their existing names. It may take a long time, and
+    /// gives up once `waits` returns false.
     ///
     /// # Errors
-    /// Says why there are none; the same may be asked once more.
+    /// Returns the reason for a failure. The caller may retry with the same input.
     fn compute(
         &self,
         question: &ServerQuestion<'_>,
@@ -40,7 +44,7 @@ pub trait ServerStep: Send + Sync + Debug {
 }
 
 impl Program {
-    /// Tells whether somebody else computes the server's step.
+    /// Returns whether the algorithm needs an external server step.
     pub fn is_beside(&self) -> bool {
         self.apply
             .nodes
@@ -48,10 +52,10 @@ impl Program {
             .any(|node| matches!(node, super::Node::Vector(name) if name.starts_with(NEXT)))
     }
 
-    /// Adds to the means what `step` makes of them, if this rule leaves its server step to somebody.
+    /// Runs the external server step, if the algorithm needs one, and adds its results to `means`.
     ///
     /// # Errors
-    /// If nobody is there, the step fails time after time, or the caller no longer `waits`.
+    /// If `step` is `None`, the step fails repeatedly, or it fails after `waits` has turned false.
     pub fn step_beside(
         &self,
         step: Option<&dyn ServerStep>,
@@ -66,7 +70,7 @@ impl Program {
         let name = &self.name;
         let step = step.ok_or_else(|| ServerStepError::Nobody(name.clone()))?;
         let mut server = server.clone();
-        // Newcomers bring state zero.
+        // New workers start with zero state, which shrinks the means over all workers.
         let growth = facts.growth::<f32>();
         for name in self.mirrored().into_iter().filter(|_| growth != 1.0) {
             scale(server_vector(&mut server, name), growth);
@@ -103,7 +107,7 @@ mod tests {
     use serde_json::json;
     use std::sync::Arc;
 
-    /// Answers with this vector, whatever the question.
+    /// A server step that returns this vector for every input.
     #[derive(Debug)]
     struct Always(Vec<f32>);
 

@@ -1,5 +1,5 @@
-//! Faults in a rule of one's own: of its formulas, and of the program that they are part of. Whoever wrote the class
-//! reads them.
+//! Errors in a custom algorithm's formulas and program. The messages are written for the author of the Python
+//! class.
 
 use super::{
     beside::TRIES,
@@ -8,96 +8,96 @@ use super::{
 };
 use crate::MODEL;
 
-/// Fault of formulas.
+/// An error in a list of formulas.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FormulaError {
-    /// A row does not say an operation.
-    #[error("`{0}` is no operation")]
+    /// A JSON row does not describe a valid operation.
+    #[error("`{0}` is not a valid operation")]
     Row(String),
     /// The formulas have too many operations.
     #[error("{0} operations, expected at most {NODES_MAX}")]
     Long(usize),
-    /// Nobody gives a vector of that name.
+    /// A formula reads an unknown vector.
     #[error("there is no vector `{0}`")]
     Vector(String),
-    /// Nobody gives a number of that name.
+    /// A formula reads an unknown number.
     #[error("there is no number `{0}`")]
     Number(String),
     /// A constant is not finite.
     #[error("operation {at} is {value}, expected a finite number")]
     NotFinite {
-        /// Place of the constant.
+        /// Index of the operation.
         at: usize,
         /// Value of the constant.
         value: f64,
     },
-    /// An operation needs one that comes after it.
-    #[error("operation {0} is on a later one")]
+    /// An operation uses the result of itself or of a later operation.
+    #[error("operation {0} depends on a later one")]
     Later(usize),
-    /// A result has a place that no operation has.
+    /// An output refers to an operation index that does not exist.
     #[error("there is no operation {0}")]
     Missing(usize),
-    /// A scalar product has an operand that is a number.
-    #[error("operation {0}: `dot` is of two vectors")]
+    /// An operand of a dot product is a number.
+    #[error("operation {0}: `dot` needs two vectors")]
     Dot(usize),
-    /// A power has an operand that is a vector.
-    #[error("operation {0}: `pow` is of numbers")]
+    /// An operand of a power is a vector.
+    #[error("operation {0}: `pow` needs two numbers")]
     Power(usize),
-    /// Scalar products repeat too many operations.
+    /// Dot products recompute too many operations.
     #[error(
-        "more than {WORK_MAX} operations with those that each `dot` or `norm` repeats for its vectors; take them of \
+        "more than {WORK_MAX} operations, counting those that each `dot` or `norm` recomputes; apply them to \
          shorter formulas"
     )]
     Work,
 }
 
-/// Reason why a value is not the program of a rule.
+/// The reason why a JSON value is not a valid custom algorithm.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProgramError {
-    /// The rule is for peers, and runs have a coordinator here.
+    /// The algorithm is decentralised, but the run has a coordinator.
     #[error(
         "`{0}` is a PeerRule, for runs without a coordinator, which have `mode = \"decentralised\"` and [topology]; \
-         `starling simulate` tries it"
+         try it with `starling simulate`"
     )]
     ForPeers(String),
-    /// The rule is for runs with a coordinator, and there are peers here.
+    /// The algorithm needs a coordinator, but the run is decentralised.
     #[error("`{0}` is a Rule, which needs a coordinator; peers run a PeerRule")]
     ForCoordinator(String),
-    /// The program has too many bytes as JSON.
+    /// The program's JSON is too large.
     #[error("`program` has {0} bytes, expected at most {BYTES_MAX}")]
     Long(usize),
-    /// The value has other fields than a program.
+    /// The JSON does not have the fields of a program.
     #[error("`program`: {0}")]
     Fields(serde_json::Error),
-    /// The program contradicts itself.
+    /// The program is inconsistent.
     #[error("`program`: {0}")]
     Fault(#[from] ProgramFault),
 }
 
-/// Reason why a server step that somebody else computes has no result.
+/// The reason why an external server step failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerStepError {
-    /// Nobody computes server steps here.
-    #[error("nobody here computes the server step of `{0}`")]
+    /// No implementation of external server steps is available.
+    #[error("the server step of `{0}` needs external code, which this process cannot run")]
     Nobody(String),
-    /// Reason that whoever computes the step gives.
+    /// The implementation reported this error.
     #[error("{0}")]
     Failed(String),
-    /// The step failed as often as it is tried.
+    /// The step failed on every attempt.
     #[error("the server step of `{rule}` failed {TRIES} times: {last}")]
     Repeatedly {
-        /// Name of the rule.
+        /// Name of the algorithm.
         rule: String,
         /// Error of the last attempt.
         last: Box<Self>,
     },
-    /// A vector of the step is missing, has another length, or has numbers that are not finite.
-    #[error("the server step of `{rule}` gives no `{vector}` of {length} finite numbers")]
+    /// A result vector is missing, has the wrong length or contains non-finite values.
+    #[error("the server step of `{rule}` did not return `{vector}` as {length} finite numbers")]
     Unsound {
-        /// Name of the rule.
+        /// Name of the algorithm.
         rule: String,
         /// Name of the vector.
         vector: String,
@@ -106,25 +106,25 @@ pub enum ServerStepError {
     },
 }
 
-/// Contradiction in a program.
+/// An inconsistency in a program.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProgramFault {
-    /// The formulas of a method are wrong.
+    /// The formulas of a method are invalid.
     #[error(transparent)]
     Formula(#[from] FormulaError),
-    /// A plan sets something that no plan has.
+    /// The plan sets an unknown field.
     #[error("a plan has no `{0}`")]
     Plan(String),
-    /// A plan gives a number for a vector, or a vector for a number.
+    /// The plan gives a number where a vector is expected, or the reverse.
     #[error("`{name}` of the plan is not {wanted}")]
     PlanKind {
-        /// Name in the plan.
+        /// Name of the plan field.
         name: String,
-        /// Expected kind.
+        /// The expected kind, vector or number.
         wanted: &'static str,
     },
-    /// A method gives a number for a vector.
+    /// A method returns a number where a vector is expected.
     #[error("`{part}` gives the number `{name}`, expected a vector")]
     NoVector {
         /// Name of the method.
@@ -132,59 +132,59 @@ pub enum ProgramFault {
         /// Name of the result.
         name: String,
     },
-    /// A method does not say what becomes of the model.
-    #[error("`{0}` gives no `{MODEL}`")]
+    /// A method does not return the new model.
+    #[error("`{0}` does not return `{MODEL}`")]
     NoModel(&'static str),
-    /// The rule has too many vectors.
+    /// The algorithm has too many vectors.
     #[error("{0} vectors, expected at most {VECTORS_MAX}")]
     Vectors(usize),
-    /// The name of a vector has other signs than names have, or means something else.
-    #[error("no vector can be called `{0}`")]
+    /// A vector's name is reserved or is not a valid identifier.
+    #[error("the vector name `{0}` is reserved or invalid")]
     VectorName(String),
-    /// A step carries a vector whose name means something else there.
+    /// The local step carries a vector with a reserved name.
     #[error("`step` cannot carry a vector called `{0}`")]
     Carried(String),
-    /// A key has a name or a value that none can have.
-    #[error("there can be no key `{name}` that is {value}")]
+    /// A hyperparameter has an invalid name or a non-finite value.
+    #[error("invalid hyperparameter `{name}` = {value}, expected an unreserved name and a finite number")]
     Key {
-        /// Name of the key.
+        /// Name of the hyperparameter.
         name: String,
-        /// Value of the key.
+        /// Value of the hyperparameter.
         value: f64,
     },
-    /// The name of the rule has other signs than names have.
-    #[error("no rule can be called `{0}`")]
+    /// The algorithm's name is not a valid identifier.
+    #[error("`{0}` is not a valid algorithm name")]
     Name(String),
-    /// The digest of a server step has other signs than digests have.
-    #[error("`code` is no digest")]
+    /// The digest of the server step's code is not hexadecimal.
+    #[error("`code` is not a hexadecimal digest")]
     Code,
-    /// The server would read nothing.
+    /// The server reads no uploaded vector.
     #[error("clients send nothing that the server reads")]
     Nothing,
-    /// A mean is of a vector that nobody sends.
+    /// A mean refers to a vector that is not uploaded.
     #[error("there is no upload `{0}`")]
     Upload(String),
     /// Two means have the same name.
-    #[error("two means have one name")]
+    #[error("two means have the same name")]
     Means,
-    /// A vector begins that the server does not have, or with a value that is not finite.
-    #[error("there is no server vector `{name}` that begins with {value}")]
+    /// An initial value is not finite, or is given for an unknown server vector.
+    #[error("cannot initialise `{name}` to {value}, expected a server vector and a finite number")]
     Begin {
         /// Name of the vector.
         name: String,
-        /// Value with which it begins.
+        /// The initial value.
         value: f64,
     },
-    /// The steps of a peer do not fit each other.
-    #[error("the first step exchanges or keeps other vectors than the next")]
+    /// A peer's first step and its later steps exchange or keep different vectors.
+    #[error("the first step and later steps must exchange and keep the same vectors")]
     Steps,
     /// Peers do not exchange the model.
-    #[error("peers exchange no `x`: no model would ever move")]
+    #[error("peers must exchange the model `x`")]
     NoExchange,
-    /// A step of a peer does not say where local steps begin.
-    #[error("`{0}` does not say where to train")]
+    /// A peer's step does not define the starting point of local training.
+    #[error("`{0}` does not set the starting point of local training")]
     NoStart(&'static str),
-    /// A step of a peer begins its local steps with their own result.
-    #[error("`{0}` trains from what training gives")]
+    /// A peer's step starts local training from the result of that same training.
+    #[error("`{0}` starts local training from the result of that same training")]
     Circle(&'static str),
 }

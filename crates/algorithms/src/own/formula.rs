@@ -1,9 +1,9 @@
-//! Formulas over vectors as data. A formula is a list of operations, each on earlier ones: it has no jumps, so that its
-//! time is known before it runs, and it can do nothing but arithmetic on what it is given.
+//! An interpreter for vector formulas. A formula is a list of operations, each of which uses only earlier
+//! results. It has no jumps, so its cost is known in advance, and it can only do arithmetic on its inputs.
 //!
-//! Vectors are computed in blocks that stay in the cache, so that a formula of any length reads and writes each vector
-//! once. Numbers are `f64` and are rounded where they meet a vector. Every sum has a fixed order, and powers come from
-//! `libm`: equal input gives equal bits on every machine.
+//! Vectors are computed in cache-sized blocks, so a formula of any length reads and writes each vector once.
+//! Numbers are `f64` and are rounded when combined with a vector. Every sum has a fixed order and powers come
+//! from `libm`, so results are bit-identical on every machine.
 
 use super::error::FormulaError;
 use crate::Scalar;
@@ -11,32 +11,32 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Elements that are computed together.
+/// Number of elements computed at a time.
 const BLOCK: usize = 1024;
-/// Operations that a formula may have.
+/// Maximum number of operations in a formula.
 pub(super) const NODES_MAX: usize = 4096;
-/// Most operations of a method, with those that each scalar product does once more.
+/// Maximum number of operations in a method, including those that each dot product recomputes.
 pub(super) const WORK_MAX: usize = 4 * NODES_MAX;
 
-/// One operation; operands are places of earlier ones.
+/// One operation. Its operands are indices of earlier operations.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Value>", into = "Vec<Value>")]
 pub enum Node {
-    /// A vector that is given.
+    /// A named input vector.
     Vector(String),
-    /// A number that is given.
+    /// A named input number.
     Number(String),
-    /// A number.
+    /// A constant number.
     Constant(f64),
-    /// The scalar product of two vectors.
+    /// The dot product of two vectors.
     Dot(usize, usize),
-    /// A power of a number.
+    /// One number raised to the power of another.
     Power(usize, usize),
-    /// Arithmetic, element by element.
+    /// An element-wise operation.
     Each(Op, Vec<usize>),
 }
 
-/// Arithmetic on vectors and numbers.
+/// An element-wise operation on vectors and numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Op {
@@ -50,13 +50,13 @@ pub enum Op {
     Div,
     /// 1 where `a < b`, else 0.
     Less,
-    /// The larger one.
+    /// The larger of `a` and `b`.
     Max,
     /// `−a`.
     Neg,
     /// `√a`.
     Sqrt,
-    /// −1, 0 or 1.
+    /// The sign of `a`: −1, 0 or 1.
     Sign,
     /// `b` where `a` is not 0, else `c`.
     Where,
@@ -92,7 +92,8 @@ impl Op {
         }
     }
 
-    /// The operation on a block. Each has a loop of its own, which the compiler can turn into vector instructions.
+    /// Applies the operation to a block. Each operation has its own loop so that the compiler can vectorise
+    /// it.
     fn block<S: Scalar>(self, out: &mut [S], operands: [Operand<'_, S>; 3]) {
         let [a, b, c] = operands;
         match self {
@@ -126,7 +127,7 @@ fn larger<S: Scalar>(a: S, b: S) -> S {
     if a > b { a } else { b }
 }
 
-/// A block of a vector, or a number that stands for all its elements.
+/// A block of a vector, or a number that is broadcast to every element.
 #[derive(Debug, Clone, Copy)]
 enum Operand<'a, S> {
     One(S),
@@ -196,7 +197,7 @@ impl From<Node> for Vec<Value> {
 }
 
 impl Node {
-    /// Places of the operands.
+    /// Returns the indices of the operands.
     pub(super) fn operands(&self) -> Vec<usize> {
         match self {
             Self::Vector(_) | Self::Number(_) | Self::Constant(_) => Vec::new(),
@@ -210,35 +211,35 @@ impl Node {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Formulas {
-    /// The operations.
+    /// The operations, in evaluation order.
     #[serde(default)]
     pub nodes: Vec<Node>,
-    /// Results by name.
+    /// The operation index of each named output.
     #[serde(default)]
     pub out: BTreeMap<String, usize>,
-    /// Vectors that a client keeps, by name.
+    /// The operation index of each vector that a client keeps as state, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keep: BTreeMap<String, usize>,
 }
 
-/// Origin of a vector.
+/// Where the values of an input vector come from.
 #[derive(Debug, Clone, Copy)]
 pub enum Source<'a, S> {
-    /// Zeros, for a vector that nobody has written yet.
+    /// Zeros, for a vector that has not been written yet.
     Zeros,
-    /// A vector that is only read.
+    /// A read-only vector.
     Given(&'a [S]),
-    /// One of the results, by its place among them, as it was before.
+    /// The previous content of the result buffer with this index.
     Result(usize),
 }
 
-/// Input of formulas.
+/// The inputs for evaluating formulas.
 pub struct Inputs<'a, 'f, S> {
-    /// Finds a vector by its name.
+    /// Looks up a vector by name.
     pub vector: &'f dyn Fn(&str) -> Source<'a, S>,
-    /// Finds a number by its name.
+    /// Looks up a number by name.
     pub number: &'f dyn Fn(&str) -> f64,
-    /// Vectors that stand in the place of an operation.
+    /// Vectors that replace the results of operations, by operation index.
     pub instead: BTreeMap<usize, &'a [S]>,
 }
 
@@ -249,11 +250,11 @@ impl<S> std::fmt::Debug for Inputs<'_, '_, S> {
 }
 
 impl Formulas {
-    /// Checks that every operation is on earlier ones, that there are not too many, and that only these vectors and
-    /// numbers are asked for. Says which operations give vectors.
+    /// Validates the formulas: operations use only earlier results, stay within the size limits, and read
+    /// only the given `vectors` and `numbers`. Returns whether each operation yields a vector.
     ///
     /// # Errors
-    /// Names the operation, or what it asks for.
+    /// The error names the invalid operation or the unknown input.
     pub fn check(&self, vectors: &[String], numbers: &[String]) -> Result<Vec<bool>, FormulaError> {
         if self.nodes.len() > NODES_MAX {
             return Err(FormulaError::Long(self.nodes.len()));
@@ -296,7 +297,7 @@ impl Formulas {
         Ok(are_vectors)
     }
 
-    /// Operations that are done; it stops to count above [`WORK_MAX`].
+    /// Counts the operations that evaluation performs. Counting stops above [`WORK_MAX`].
     fn work(&self, are_vectors: &[bool]) -> usize {
         let mut work = self.nodes.len();
         for (at, node) in self.nodes.iter().enumerate() {
@@ -316,7 +317,7 @@ impl Formulas {
         work
     }
 
-    /// Says which operations give vectors, and not numbers.
+    /// Returns whether each operation yields a vector rather than a number.
     pub fn are_vectors(&self) -> Vec<bool> {
         let mut are_vectors = Vec::with_capacity(self.nodes.len());
         for node in &self.nodes {
@@ -329,11 +330,11 @@ impl Formulas {
         are_vectors
     }
 
-    /// Overwrites each result by the vector that the operation at the same place of `outs` gives; gives all numbers,
-    /// by operation. Vectors have `length` elements.
+    /// Evaluates the formulas on vectors of `length` elements. Writes the result of operation `outs[i]` to
+    /// `results[i]`, and returns the numeric results, indexed by operation.
     ///
     /// # Panics
-    /// If a vector has another length, or [`Self::check`] has an objection.
+    /// If a vector has a different length, or the formulas do not pass [`Self::check`].
     pub fn compute<S: Scalar>(
         &self,
         outs: &[usize],
@@ -370,21 +371,21 @@ impl Formulas {
     }
 }
 
-/// Operands filled up to three: an operation looks at its own only.
+/// Pads the operands to three. An operation ignores the padding.
 fn three(operands: &[usize]) -> [usize; 3] {
     let first = operands.first().copied().unwrap_or_default();
     [0, 1, 2].map(|k| operands.get(k).copied().unwrap_or(first))
 }
 
-/// Formulas at work.
+/// The state of one evaluation of formulas.
 struct Work<'a, 'p, S> {
     formulas: &'p Formulas,
     length: usize,
     are_vectors: Vec<bool>,
-    /// Origin of the vectors that are not computed.
+    /// For each operation, the source of its vector if it is an input.
     sources: Vec<Option<Source<'a, S>>>,
     numbers: Vec<f64>,
-    /// A block of each vector that is computed.
+    /// For each operation, the current block of its computed vector.
     registers: Vec<Vec<S>>,
 }
 
@@ -405,7 +406,7 @@ impl<'a, 'p, S: Scalar> Work<'a, 'p, S> {
         }
     }
 
-    /// Vectors that must be in a register for these, in order.
+    /// Returns, in order, the operations whose vectors must be computed to get `wanted`.
     fn needed(&mut self, wanted: &[usize]) -> Vec<usize> {
         let mut needed = vec![false; self.formulas.nodes.len()];
         for at in wanted {
@@ -425,7 +426,7 @@ impl<'a, 'p, S: Scalar> Work<'a, 'p, S> {
         needed
     }
 
-    /// Computes the elements from `low` to `high` of these vectors.
+    /// Computes elements `low..high` of the `needed` vectors.
     #[inline(never)]
     fn block(&mut self, needed: &[usize], results: &[&mut [S]], low: usize, high: usize) {
         for at in needed {
@@ -447,7 +448,7 @@ impl<'a, 'p, S: Scalar> Work<'a, 'p, S> {
         }
     }
 
-    /// The scalar product in `f64`: eight sums over each block, blocks in order.
+    /// Computes a dot product in `f64`, with eight lanes per block and the blocks in order.
     fn dot(&mut self, a: usize, b: usize, results: &[&mut [S]]) -> f64 {
         let needed = self.needed(&[a, b]);
         let mut total = 0.0;

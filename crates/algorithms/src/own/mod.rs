@@ -1,12 +1,14 @@
-//! `kind = "own"`: a rule that somebody wrote as a Python class, as the formulas that `starling.rule` makes of it. To
-//! everything else it is one more [`Algorithm`].
+//! Custom algorithms (`kind = "own"`). The user writes a Python class, `starling.rule` compiles it to
+//! formulas, and this module runs the formulas as an ordinary [`Algorithm`].
 //!
-//! No list of vectors is declared: the server keeps what `apply` gives, a client what `finish` keeps, and what is read
-//! as `got.x` travels down. Everything begins with zeros. A vector that both sides have under one name is, at any
-//! time, the mean of the clients'; so client state is computed from what the coordinator reads of an upload, which
+//! Vectors are inferred rather than declared. The server stores the outputs of `apply`, a client stores what
+//! `finish` keeps, and any vector read as `got.x` is sent to clients. Vectors start at zero by default.
+//!
+//! If the server and the clients have a vector of the same name, the server's is always the mean of the
+//! clients'. Client state is therefore computed from the upload as the coordinator decodes it, which
 //! compression may have changed.
 //!
-//! The rule is in no registry: it has no defaults.
+//! Custom algorithms have no defaults, so they are not in the registry.
 
 mod beside;
 mod error;
@@ -35,13 +37,13 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// `kind` in a run file.
+/// The `kind` that selects a custom algorithm in a run file.
 pub const NAME: &str = "own";
 
-/// The program of a run with a rule of one's own, with the values that the run gives its keys.
+/// Parses a run's custom algorithm and applies the run's hyperparameter values.
 ///
 /// # Errors
-/// If the run has no program, one that is refused, or a key that the program does not know.
+/// If the program is missing or invalid, or the run sets an unknown hyperparameter.
 pub fn program(params: &Params) -> Result<Program, ParamError> {
     let wrong = |error: ProgramError| ParamError::Key { rule: NAME, detail: error.to_string() };
     let mut program = Program::read(given(params)?).map_err(wrong)?;
@@ -49,13 +51,13 @@ pub fn program(params: &Params) -> Result<Program, ParamError> {
     Ok(program)
 }
 
-/// The formulas in a run file.
+/// Returns the `program` value from a run file's parameters.
 fn given(params: &Params) -> Result<&Value, ParamError> {
     let wrong = |detail: String| ParamError::Key { rule: NAME, detail };
     if params.contains_key("rule") {
         return Err(wrong(
             "`rule` names a Python file, which `starling simulate` and `starling run submit` turn into `program`; \
-             this place reads `program` alone"
+             only `program` is accepted here"
                 .into(),
         ));
     }
@@ -63,7 +65,7 @@ fn given(params: &Params) -> Result<&Value, ParamError> {
     given.ok_or_else(|| wrong("missing field `rule`, expected \"FILE.py:CLASS\"".into()))
 }
 
-/// Gives keys the values that a run file has for them.
+/// Overrides the hyperparameters in `keys` with the run file's values.
 fn set_keys(keys: &mut BTreeMap<String, f64>, params: &Params) -> Result<(), ParamError> {
     let wrong = |detail: String| ParamError::Key { rule: NAME, detail };
     for (name, value) in params.iter().filter(|(name, _)| *name != "program") {
@@ -79,10 +81,10 @@ fn set_keys(keys: &mut BTreeMap<String, f64>, params: &Params) -> Result<(), Par
     Ok(())
 }
 
-/// Builds the algorithm from the keys of a run file.
+/// Builds the algorithm from a run file's parameters.
 ///
 /// # Errors
-/// Those of [`program()`].
+/// As for [`program()`].
 pub fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError> {
     let program = program(params)?;
     let fold = |mean: &Mean| {
@@ -101,7 +103,7 @@ pub fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamE
     }))
 }
 
-/// The names for the life of the program, as the trait wants them: each list is made once.
+/// Interns a list of names, because the trait requires `'static` lists. Each distinct list is leaked once.
 pub fn lasting(names: &[&str]) -> &'static [&'static str] {
     static KNOWN: Mutex<Vec<&'static [&'static str]>> = Mutex::new(Vec::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -124,39 +126,39 @@ struct Own {
     step: Option<Arc<Formulas>>,
 }
 
-/// A local step by formulas: `at.w`, and what else it carries, from `at.g`, which is the gradient with everything that
-/// the plan adds to it.
+/// A local step defined by formulas. It updates `at.w` and its other state vectors from `at.g`, the gradient
+/// including the plan's corrections.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OwnStep<S = f32> {
     formulas: Arc<Formulas>,
     keys: BTreeMap<String, f64>,
     /// Vectors that stay the same during the round, by their names in the formulas.
     constant: Vectors<S>,
-    /// Vectors at which the model's loss may look, by their names in the plan.
+    /// Vectors that are exposed to the model's loss function, by their names in the plan.
     shown: Vectors<S>,
 }
 
-/// The numbers of one step.
+/// The numeric inputs of one custom step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StepFacts<S> {
     /// Learning rate.
     pub(crate) lr: S,
-    /// Number of the step, from 1.
+    /// One-based step number.
     pub(crate) number: u32,
 }
 
 impl<S: Scalar> OwnStep<S> {
-    /// Weights at which the model's loss may look, by `show.NAME`.
+    /// Returns the vectors that are exposed to the model's loss function, named `show.NAME`.
     pub fn shown(&self) -> &Vectors<S> {
         &self.shown
     }
 
-    /// Names of the vectors that are carried from step to step, after the weights.
+    /// Returns the names of the state vectors carried between steps, excluding the weights.
     pub(crate) fn carried(&self) -> impl Iterator<Item = &String> {
         self.formulas.out.keys().filter(|name| *name != MODEL)
     }
 
-    /// Moves the weights, which are the first of `carried`, and the vectors that follow in the order of their names.
+    /// Takes one step. `carried` holds the weights, followed by the state vectors in name order.
     pub(crate) fn advance(&self, carried: &mut [&mut [S]], grad: &[S], start: &[S], facts: StepFacts<S>) {
         let names: Vec<&str> = std::iter::once(MODEL).chain(self.carried().map(String::as_str)).collect();
         let outs: Vec<usize> = names.iter().map(|name| self.formulas.out[*name]).collect();
@@ -180,7 +182,7 @@ impl<S: Scalar> OwnStep<S> {
     }
 }
 
-/// A step of plain SGD.
+/// Returns the formulas of a plain SGD step.
 fn plain_step() -> Formulas {
     let vector = |name: &str| Node::Vector(name.to_owned());
     let each = |op, a, b| Node::Each(op, vec![a, b]);
@@ -196,7 +198,7 @@ fn key(keys: &BTreeMap<String, f64>, name: &str) -> f64 {
     name.strip_prefix("key.").and_then(|name| keys.get(name)).copied().unwrap_or(f64::NAN)
 }
 
-/// A vector by `got.NAME` or `own.NAME`; one that is not there yet is zero.
+/// Looks up `got.NAME` in `down` or `own.NAME` in `state`. A missing vector is zero.
 fn known<'a, S>(name: &str, down: &'a Vectors<S>, state: &'a Vectors<S>) -> Source<'a, S> {
     let vector = match name.split_once('.') {
         Some(("got", name)) => down.get(name),
@@ -211,7 +213,8 @@ fn borrowed<S>(vectors: &mut [Vec<S>]) -> Vec<&mut [S]> {
 }
 
 impl Own {
-    /// The vectors `outs` of `finish`. What the coordinator `read` of an upload stands in the place of what was meant.
+    /// Evaluates the outputs `outs` of `finish`. The vectors in `read`, as decoded by the coordinator,
+    /// replace the corresponding uploads.
     fn finished<S: Scalar>(
         &self,
         outs: &BTreeMap<String, usize>,
@@ -232,7 +235,7 @@ impl Own {
         };
         let number = |name: &str| match name {
             "run.lr" => run.lr.wide(),
-            // With momentum: as many plain steps as lead as far.
+            // With momentum, this is the equivalent number of plain SGD steps.
             "run.steps" => run.reach.max(1.0),
             _ => key(&self.program.keys, name),
         };
@@ -319,8 +322,8 @@ impl<S: Scalar> Algorithm<S> for Own {
             offset: offset.map(Arc::new),
             probe: match self.program.probe {
                 ProbeKind::Here => Probe::Here,
-                // Two gradients also where `rho` is 0: what a step takes must not depend on vectors that change, or
-                // nobody could pay for it before the run.
+                // Take two gradients even if `rho` is 0. The number of gradients must not depend on changing
+                // vectors, or its privacy cost could not be charged before the run.
                 ProbeKind::Ascent => Probe::Ascent { rho },
                 ProbeKind::Merged => Probe::Merged { rho, merge: number("merge", S::ONE) },
             },
@@ -351,7 +354,7 @@ impl<S: Scalar> Algorithm<S> for Own {
     }
 
     fn apply(&self, server: &mut Vectors<S>, mean: &Vectors<S>, facts: &RoundFacts) {
-        // Newcomers bring state zero.
+        // New workers start with zero state, which shrinks the means over all workers.
         let growth = facts.growth::<S>();
         for name in self.mirrored.iter().filter(|_| growth != S::ONE) {
             scale(server_vector(server, name), growth);
@@ -359,7 +362,8 @@ impl<S: Scalar> Algorithm<S> for Own {
         let formulas = &self.program.apply;
         let length = server[MODEL].len();
         let (names, places): (Vec<&String>, Vec<usize>) = formulas.out.iter().unzip();
-        // In place: a block is read before it is written. No copy when nobody else holds a vector.
+        // Updating in place is safe because each block is read before it is written. Only shared vectors are
+        // copied.
         let taken =
             names.iter().map(|name| server.remove(*name).map(Arc::unwrap_or_clone).unwrap_or_default());
         let mut results: Vec<Vec<S>> = taken.collect();
@@ -368,7 +372,7 @@ impl<S: Scalar> Algorithm<S> for Own {
                 names.iter().position(|known| *known == name).map_or(Source::Zeros, Source::Result)
             }
             Some(("mean", name)) => Source::Given(mean[name].as_slice()),
-            // Under its whole name, see `Program::step_beside`.
+            // `Program::step_beside` stores these under their full names.
             Some(("next", _)) => Source::Given(mean[name].as_slice()),
             _ => Source::Zeros,
         };

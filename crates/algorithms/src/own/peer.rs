@@ -1,8 +1,9 @@
-//! A rule of one's own for peers without a coordinator, as the formulas that `starling.rule` makes of a `PeerRule`.
+//! Custom decentralised algorithms, as the formulas that `starling.rule` compiles from a `PeerRule`.
 //!
-//! A round as a researcher writes it (`x = do.mix(do.train(own.x))`) is cut there where a peer waits for others. A
-//! step of a peer begins with what mixing gave and what it kept, says where to train, and then what to exchange and what
-//! to keep. The first step differs: nothing was mixed yet.
+//! The user writes a whole round, such as `x = do.mix(do.train(own.x))`. The compiler splits it at the point
+//! where a peer waits for its neighbours. Each step starts from the mixed vectors and the peer's kept state,
+//! computes the starting point of local training, and then computes the vectors to exchange and to keep. The
+//! first step is separate because nothing has been mixed yet.
 
 use super::error::{ProgramError, ProgramFault};
 use super::formula::{Formulas, Inputs, Node, Source};
@@ -13,83 +14,84 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt};
 
-/// The model among the vectors that peers exchange.
+/// Name of the model among the exchanged vectors.
 const X: &str = "x";
-/// Point at which local steps begin.
+/// Name of the output at which local training starts.
 const START: &str = "start";
 
-/// Learning rates of the round and of the last one.
+/// Names of the learning rates of this round and of the previous round.
 const LR: &str = "do.lr";
 const LR_BEFORE: &str = "do.lr_before";
 
-/// A rule for peers as formulas.
+/// A custom decentralised algorithm, compiled to formulas.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerProgram {
-    /// Name of the class.
+    /// Name of the Python class.
     pub name: String,
-    /// Hyper-parameters.
+    /// Hyperparameter values by name.
     #[serde(default)]
     pub keys: BTreeMap<String, f64>,
-    /// The step with which the rule begins.
+    /// The first step.
     pub first: PeerStep,
-    /// Every other step.
+    /// Every later step.
     pub next: PeerStep,
 }
 
-/// Step of a peer between two exchanges.
+/// A peer's computation between two exchanges.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerStep {
-    /// Result of the local steps that the formulas read.
+    /// Which result of local training the formulas read.
     pub task: Task,
-    /// Beginning of the local steps (`start`), vectors to exchange (`x` is the model), and vectors to keep.
+    /// Formulas for the starting point of training (`start`), the vectors to exchange (`x` is the model) and
+    /// the vectors to keep.
     pub formulas: Formulas,
 }
 
-/// Result of local steps, as formulas read it.
+/// The result of local training that a peer's formulas read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Task {
-    /// The weights at their end.
+    /// The weights after the last local step.
     Train,
-    /// Their mean gradient.
+    /// The mean gradient over the local steps.
     Gradient,
 }
 
-/// Vectors with which a step begins, each of the model's length and one after the other.
+/// The inputs of a peer's step. Each slice is a concatenation of model-sized vectors.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerVectors<'a, S> {
-    /// Results of mixing, the model first.
+    /// The mixed vectors, starting with the model.
     pub mixed: &'a [S],
-    /// Vectors that the rule kept; `None`: it begins.
+    /// The vectors kept by the previous step, or `None` in the first step.
     pub kept: Option<&'a [S]>,
     /// Length of one vector.
     pub length: usize,
     /// Learning rate of the round.
     pub lr: f64,
-    /// Learning rate of the last round, whose exchange has just ended.
+    /// Learning rate of the previous round, whose exchange has just ended.
     pub lr_before: f64,
 }
 
-/// Result of a step.
+/// The outputs of a peer's step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PeerResult<S> {
-    /// Vectors for the neighbours, the model first.
+    /// The vectors to send to neighbours, concatenated, starting with the model.
     pub sent: Vec<S>,
-    /// Vectors that the rule keeps.
+    /// The vectors to keep for the next step, concatenated.
     pub kept: Vec<S>,
 }
 
-/// Whether a program is one for peers.
+/// Returns whether `program` describes a decentralised algorithm.
 pub fn is_for_peers(program: &Value) -> bool {
     program.get("next").is_some()
 }
 
-/// The program of a run of peers, with the values that the run gives its keys.
+/// Parses a decentralised run's custom algorithm and applies the run's hyperparameter values.
 ///
 /// # Errors
-/// If the run has no program, one that is refused, or a key that the program does not know.
+/// If the program is missing or invalid, or the run sets an unknown hyperparameter.
 pub fn peer_program(params: &Params) -> Result<PeerProgram, ParamError> {
     let wrong = |error: ProgramError| ParamError::Key { rule: NAME, detail: error.to_string() };
     let mut program = PeerProgram::read(super::given(params)?).map_err(wrong)?;
@@ -98,10 +100,10 @@ pub fn peer_program(params: &Params) -> Result<PeerProgram, ParamError> {
 }
 
 impl PeerProgram {
-    /// Reads and checks a program.
+    /// Parses and validates a program.
     ///
     /// # Errors
-    /// Says what is wrong with it.
+    /// If the program is malformed, inconsistent or needs a coordinator.
     pub fn read(value: &Value) -> Result<Self, ProgramError> {
         if !is_for_peers(value) {
             let name = value.get("name").and_then(Value::as_str).unwrap_or_default();
@@ -110,41 +112,41 @@ impl PeerProgram {
         checked(value, Self::check)
     }
 
-    /// Everything but the values of keys, as a text whose digest an owner allows.
+    /// Serialises the program without its hyperparameter values. Site owners approve the digest of this text.
     pub fn canonical(&self) -> String {
         let keys = self.keys.keys().map(|name| (name.clone(), 0.0)).collect();
         let fixed = Self { keys, ..self.clone() };
         serde_json::to_string(&fixed).unwrap_or_default()
     }
 
-    /// Number of vectors that peers exchange beside the model.
+    /// Returns the number of exchanged vectors, excluding the model.
     pub fn beside(&self) -> usize {
         self.next.exchanged().len() - 1
     }
 
-    /// Whether the rule asks for gradients, and not for trained models alone.
+    /// Returns whether any step reads gradients rather than trained weights.
     pub fn takes_gradients(&self) -> bool {
         [&self.first, &self.next].iter().any(|step| step.task == Task::Gradient)
     }
 
-    /// The step that begins with these vectors.
+    /// Returns the step that applies to these inputs.
     fn step<S>(&self, vectors: &PeerVectors<'_, S>) -> &PeerStep {
         if vectors.kept.is_some() { &self.next } else { &self.first }
     }
 
-    /// Point at which local steps begin.
+    /// Computes the weights at which local training starts.
     ///
     /// # Panics
-    /// If a vector has another length.
+    /// If a vector has the wrong length.
     pub fn start<S: Scalar>(&self, vectors: &PeerVectors<'_, S>) -> Vec<S> {
         let step = self.step(vectors);
         self.compute(step, &[step.formulas.out[START]], vectors, &[])
     }
 
-    /// Vectors that are exchanged and kept after local steps that began at `start` and ended at `end`.
+    /// Computes the vectors to exchange and to keep, after local training went from `start` to `end`.
     ///
     /// # Panics
-    /// If a vector has another length.
+    /// If a vector has the wrong length.
     pub fn finish<S: Scalar>(
         &self,
         vectors: &PeerVectors<'_, S>,
@@ -165,7 +167,7 @@ impl PeerProgram {
         }
     }
 
-    /// The vectors at these places, one after the other.
+    /// Evaluates the operations at `places` and concatenates their vectors.
     fn compute<S: Scalar>(
         &self,
         step: &PeerStep,
@@ -239,7 +241,7 @@ impl PeerProgram {
     }
 }
 
-/// The vector of that name among those that follow one another.
+/// Returns the vector called `name` from a concatenation of vectors.
 fn part_of<'a, S>(all: &'a [S], names: &[&str], name: &str, length: usize) -> Source<'a, S> {
     let at = names.iter().position(|known| *known == name);
     let part = at.and_then(|at| all.get(at * length..(at + 1) * length));
@@ -247,7 +249,7 @@ fn part_of<'a, S>(all: &'a [S], names: &[&str], name: &str, length: usize) -> So
 }
 
 impl PeerStep {
-    /// Names of the vectors that are exchanged, the model first.
+    /// Returns the names of the exchanged vectors, starting with the model.
     fn names(&self) -> Vec<&str> {
         let all = || self.formulas.out.keys().map(String::as_str);
         all().filter(|name| *name == X).chain(all().filter(|name| ![X, START].contains(name))).collect()
@@ -263,7 +265,7 @@ impl PeerStep {
 }
 
 impl Formulas {
-    /// Whether an operation needs that vector.
+    /// Returns whether operation `at` depends on the input vector `name`.
     fn reads(&self, at: usize, name: &str) -> bool {
         let mut needed = vec![false; self.nodes.len()];
         needed[at] = true;

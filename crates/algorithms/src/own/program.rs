@@ -1,5 +1,5 @@
-//! A rule of one's own as data: the formulas that `starling.rule` makes of a Python class, and what is checked when
-//! they arrive. They may come from a stranger, and nothing after the check may panic.
+//! The formulas that `starling.rule` compiles from a Python class, and their validation. A program is
+//! untrusted input, so nothing may panic once it has passed validation.
 
 use super::{
     error::{ProgramError, ProgramFault},
@@ -16,38 +16,38 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes that a program may have, as JSON.
+/// Maximum size of a program's JSON, in bytes.
 pub(super) const BYTES_MAX: usize = 64 * 1024;
-/// Vectors that a program may have on both sides together.
+/// Maximum number of vectors in a program, across the server and the client.
 pub(super) const VECTORS_MAX: usize = 64;
-/// Letters that a name may have.
+/// Maximum length of a name, in characters.
 const NAME_MAX: usize = 64;
-/// Names of vectors that mean something else.
+/// Reserved vector names.
 const TAKEN: [&str; 4] = [MODEL, BUFFERS, OWN, PERSONAL];
-/// Keys under `[algorithm]` that are not the rule's.
+/// Keys under `[algorithm]` that cannot be hyperparameter names.
 pub(super) const NO_KEYS: [&str; 3] = ["kind", "rule", "program"];
-/// Prefix of the vectors of a plan at which a model's loss may look.
+/// Name prefix of the plan vectors that are exposed to the model's loss function.
 pub(super) const SHOW: &str = "show.";
-/// Prefix of what somebody else computes of a server step.
+/// Name prefix of the results of an external server step.
 pub(super) const NEXT: &str = "next.";
-/// Vectors of a plan.
+/// Names of the plan outputs that are vectors.
 pub(super) const PLAN_VECTORS: [&str; 2] = ["shift", "offset"];
-/// Numbers of a plan.
+/// Names of the plan outputs that are numbers.
 const PLAN_NUMBERS: [&str; 4] = ["scale", "prox", "rho", "merge"];
 
-/// A rule as formulas.
+/// A custom federated algorithm, compiled to formulas.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
-    /// Name of the class.
+    /// Name of the Python class.
     pub name: String,
-    /// Hyper-parameters.
+    /// Hyperparameter values by name.
     #[serde(default)]
     pub keys: BTreeMap<String, f64>,
-    /// How clients count in a mean.
+    /// How clients are weighted in the means.
     #[serde(default)]
     pub weighting: Weighting,
-    /// Elements of server vectors before the first round, where they are not 0.
+    /// Initial element value of each server vector that does not start at 0.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub begin: BTreeMap<String, f64>,
     /// Means that the server reads.
@@ -55,22 +55,22 @@ pub struct Program {
     /// How local steps differ from plain SGD.
     #[serde(default)]
     pub plan: Formulas,
-    /// Point at which a gradient is taken.
+    /// The point at which gradients are evaluated.
     #[serde(default)]
     pub probe: ProbeKind,
-    /// A local step.
+    /// Formulas that replace the local SGD step, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<Formulas>,
-    /// Upload and next client state.
+    /// Formulas for the upload and the next client state.
     pub finish: Formulas,
-    /// The server's move.
+    /// Formulas for the server update.
     pub apply: Formulas,
-    /// Digest of the text that computes what no formula of the server's move says.
+    /// Digest of the source code of the external server step, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
 }
 
-/// A mean over the clients.
+/// The specification of one mean over the clients' uploads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mean {
@@ -87,12 +87,12 @@ pub struct Mean {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Over {
-    /// None.
+    /// No divisor.
     #[default]
     One,
-    /// The client's steps.
+    /// The client's number of local steps.
     Steps,
-    /// Steps times learning rate.
+    /// The number of local steps times the learning rate.
     StepsLr,
 }
 
@@ -106,16 +106,17 @@ impl From<Over> for Scale {
     }
 }
 
-/// Point at which a gradient is taken: those of [`crate::local::Probe`] that need no vector.
+/// The point at which gradients are evaluated. These are the variants of [`crate::local::Probe`] that need no
+/// vector.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProbeKind {
-    /// At the weights.
+    /// At the current weights.
     #[default]
     Here,
-    /// SAM's.
+    /// At the perturbed weights of SAM.
     Ascent,
-    /// `FedSpeed`'s.
+    /// At two points, whose gradients are merged as in `FedSpeed`.
     Merged,
 }
 
@@ -123,7 +124,7 @@ fn named<'a>(of: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<String> 
     names.into_iter().map(|name| format!("{of}.{name}")).collect()
 }
 
-/// Reads a program of either kind, and checks it.
+/// Parses a federated or decentralised program and validates it with `check`.
 pub(super) fn checked<P: DeserializeOwned>(
     value: &Value,
     check: impl FnOnce(&P) -> Result<(), ProgramFault>,
@@ -144,10 +145,10 @@ pub(super) fn is_name(name: &str) -> bool {
 }
 
 impl Program {
-    /// Reads and checks a program.
+    /// Parses and validates a program.
     ///
     /// # Errors
-    /// Says what is wrong with it.
+    /// If the program is malformed, inconsistent or decentralised.
     pub fn read(value: &Value) -> Result<Self, ProgramError> {
         if is_for_peers(value) {
             let name = value.get("name").and_then(Value::as_str).unwrap_or_default();
@@ -156,24 +157,25 @@ impl Program {
         checked(value, Self::check)
     }
 
-    /// Everything but the values of keys, as a text whose digest an owner allows: it serves a whole sweep.
+    /// Serialises the program without its hyperparameter values. Site owners approve the digest of this text,
+    /// so one approval covers a whole sweep.
     pub fn canonical(&self) -> String {
         let keys = self.keys.keys().map(|name| (name.clone(), 0.0)).collect();
         let fixed = Self { keys, ..self.clone() };
         serde_json::to_string(&fixed).unwrap_or_default()
     }
 
-    /// Names of the server's vectors beside the model.
+    /// Returns the names of the server vectors, excluding the model.
     pub fn server(&self) -> Vec<&str> {
         self.apply.out.keys().map(String::as_str).filter(|name| *name != MODEL).collect()
     }
 
-    /// Names of the vectors that a client keeps.
+    /// Returns the names of the client state vectors.
     pub fn client(&self) -> Vec<&str> {
         self.finish.keep.keys().map(String::as_str).collect()
     }
 
-    /// Names of the server's vectors that clients read beside the model.
+    /// Returns the names of the server vectors that clients read, excluding the model.
     pub fn down(&self) -> Vec<&str> {
         let parts = [Some(&self.plan), self.step.as_ref(), Some(&self.finish)];
         let nodes = parts.into_iter().flatten().flat_map(|part| &part.nodes);
@@ -184,28 +186,29 @@ impl Program {
         read.filter(|name| *name != MODEL).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Names that both sides have: the server's vector is the mean of the clients'.
+    /// Returns the names that exist on both sides. For each, the server's vector is the mean of the clients'
+    /// vectors.
     pub fn mirrored(&self) -> Vec<&str> {
         self.server().into_iter().filter(|name| self.finish.keep.contains_key(*name)).collect()
     }
 
-    /// Names of the vectors that a step carries to the next one, beside the weights.
+    /// Returns the names of the state vectors carried between local steps, excluding the weights.
     pub fn carried(&self) -> Vec<&str> {
         let names = self.step.iter().flat_map(|step| step.out.keys());
         names.map(String::as_str).filter(|name| *name != MODEL).collect()
     }
 
-    /// Names of the vectors at which a model's loss may look.
+    /// Returns the names of the vectors that are exposed to the model's loss function.
     pub fn shown(&self) -> impl Iterator<Item = &str> {
         self.plan.out.keys().filter(|name| name.starts_with(SHOW)).map(String::as_str)
     }
 
-    /// Whether the plan changes local steps, and not only where they begin.
+    /// Returns whether the plan changes the local steps themselves, not just their starting point.
     pub fn corrects_steps(&self) -> bool {
         self.plan.out.keys().any(|name| name != "offset")
     }
 
-    /// Whether clients compute with the number of their steps or with the learning rate.
+    /// Returns whether `finish` reads the number of local steps or the learning rate.
     pub fn counts_steps(&self) -> bool {
         let counts = |node: &Node| matches!(node, Node::Number(name) if name.starts_with("run."));
         self.finish.nodes.iter().any(counts)

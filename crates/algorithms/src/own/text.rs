@@ -1,14 +1,16 @@
-//! A program as lines that people read before a worker may run it: one for each result, and one for each operation that
-//! several results share, so that the text is never much longer than the program. Long chains are cut into lines, too.
+//! Formats a program as text, so that a site owner can review it before a worker runs it.
+//!
+//! Each output gets one line, as does each operation that is used more than once, so the text is never much
+//! longer than the program. Deeply nested expressions are also split into lines.
 
 use super::{Formulas, Node, Op, Over, ProbeKind, Program};
 use crate::fold::Weighting;
 use std::fmt;
 
-/// Operations that may stand inside one another on a line.
+/// Maximum nesting depth of operations on one line.
 const DEPTH: usize = 32;
 
-/// Strength with which an operation holds its operands together: a weaker one inside it needs brackets.
+/// Operator precedence. An operand with lower precedence than its parent needs brackets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Bond {
     Compare,
@@ -19,12 +21,12 @@ enum Bond {
     Whole,
 }
 
-/// Formulas as text.
+/// Renders formulas as text.
 struct Writer<'a> {
     formulas: &'a Formulas,
-    /// Prefix of the names of shared operations: `plan` begins them with `p`.
+    /// Prefix for the names of shared operations, such as `p` in the plan.
     letter: char,
-    /// Whether an operation has a line of its own.
+    /// Whether each operation is printed on its own line.
     has_line: Vec<bool>,
 }
 
@@ -48,7 +50,7 @@ impl<'a> Writer<'a> {
         shared.map(|at| (format!("{}{at}", self.letter), self.whole(at)))
     }
 
-    /// A result.
+    /// Renders the operation at `at` as a top-level expression.
     fn result(&self, at: usize) -> String {
         self.operand(at, Bond::Compare)
     }
@@ -80,7 +82,7 @@ impl<'a> Writer<'a> {
                 (Op::Sub, [a, b]) => pair("-", *a, *b, Bond::Product),
                 (Op::Mul, [a, b]) => pair("*", *a, *b, Bond::Sign),
                 (Op::Div, [a, b]) => pair("/", *a, *b, Bond::Sign),
-                // Python reads `a < b < c` in another way.
+                // Nested comparisons need brackets, because Python would chain `a < b < c`.
                 (Op::Less, [a, b]) => {
                     format!("{} < {}", self.operand(*a, Bond::Sum), self.operand(*b, Bond::Sum))
                 }
@@ -116,7 +118,7 @@ fn bond(node: &Node) -> Bond {
     }
 }
 
-/// Writes the lines of some formulas.
+/// Writes one line for each shared operation, output and kept vector of `formulas`.
 pub(super) fn lines(
     f: &mut fmt::Formatter<'_>,
     title: &str,
@@ -144,10 +146,10 @@ fn line(f: &mut fmt::Formatter<'_>, title: &str, name: &str, text: &str) -> fmt:
 impl fmt::Display for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let weighting = match self.weighting {
-            Weighting::Examples => "by their examples",
-            Weighting::Uniform => "all alike",
+            Weighting::Examples => "by number of examples",
+            Weighting::Uniform => "equally",
         };
-        writeln!(f, "{}: clients count {weighting}", self.name)?;
+        writeln!(f, "{}: clients are weighted {weighting}", self.name)?;
         for (name, value) in &self.keys {
             line(f, "key", name, &value.to_string())?;
         }
@@ -179,8 +181,9 @@ impl fmt::Display for Program {
             }
         }
         if self.is_beside() {
-            let code = self.code.as_ref().map_or_else(String::new, |code| format!(", by the text {code}"));
-            line(f, "server", "next", &format!("computed by a process beside the coordinator{code}"))?;
+            let code =
+                self.code.as_ref().map_or_else(String::new, |code| format!(", from code with digest {code}"));
+            line(f, "server", "next", &format!("computed by a subprocess of the coordinator{code}"))?;
         }
         for (name, value) in &self.begin {
             line(f, "begins", name, &value.to_string())?;

@@ -1,7 +1,9 @@
-//! Primal-dual steps whose server averages amended models (FedPD, FedADMM, FedSpeed as published): with
-//! the scaled dual `h_i = λ_i/ρ`, the local problem is `F_i(w) + ρ⟨h_i, w − w_t⟩ + (ρ/2)‖w − w_t‖²`,
-//! then `h_i ← h_i + Δ_i`, and `w_{i,K} + h_i` goes up. The mean is over the workers of the round: the
-//! server has no memory.
+//! Primal-dual steps in which the server averages dual-corrected ("amended") models: FedPD, FedADMM, and
+//! FedSpeed as published.
+//!
+//! With the scaled dual `h_i = λ_i/ρ`, a worker minimises `F_i(w) + ρ⟨h_i, w − w_t⟩ + (ρ/2)‖w − w_t‖²`, sets
+//! `h_i ← h_i + Δ_i` and contributes `w_{i,K} + h_i`. The server averages over the round's workers and keeps
+//! no other state.
 
 use super::{
     dynamic::MEMORY,
@@ -9,7 +11,7 @@ use super::{
 };
 use crate::{Finished, LocalRun, Scalar, Vectors, axpy, zeros};
 
-/// Uploads `Δ_i + h_i⁺` and keeps `h_i⁺ = h_i + Δ_i`.
+/// Uploads `Δ_i + h_i⁺` and stores `h_i⁺ = h_i + Δ_i` as client state.
 pub(crate) fn finish<S: Scalar>(run: LocalRun<S>, state: &Vectors<S>) -> Finished<S> {
     let mut delta = run.into_delta();
     let mut own = zeros(state, MEMORY, delta.len()).as_ref().clone();

@@ -1,6 +1,7 @@
-//! Control variates (SCAFFOLD, option II) in the thin form: `c_i⁺ − c_i = −c − Δ_i / (K_i η)` does not
-//! involve `c_i`, so the server derives the new control variate from the uploads that it already has:
-//! one vector up instead of two, `c ← (1 − q) c − (1/N) Σ_S Δ_i / (K_i η)` with `q = |S|/N`.
+//! SCAFFOLD's control variates (option II), with one uploaded vector instead of two.
+//!
+//! The change `c_i⁺ − c_i = −c − Δ_i / (K_i η)` does not depend on `c_i`, so the server can derive its new
+//! control variate from the model updates alone: `c ← (1 − q) c − (1/N) Σ_S Δ_i / (K_i η)`, with `q = |S|/N`.
 
 use super::mean::{DELTA, add_error, delta_fold, direction_fold, move_model, named, server_vector};
 use crate::{
@@ -10,16 +11,16 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// The name of c, c_i and down-link.
+/// Name of the control variate in the server state (c), the download and the client state (c_i).
 pub(crate) const CONTROL: &str = "c";
 const DIRECTION: &str = "direction";
 
-/// Δ̄, and the mean of `Δ_i / (K_i η)`.
+/// Returns the means to accumulate: Δ̄ and the mean of `Δ_i / (K_i η)`.
 pub(crate) fn folds() -> Vec<Fold> {
     vec![delta_fold(Weighting::Uniform), direction_fold(DIRECTION)]
 }
 
-/// `c − c_i`.
+/// Returns the gradient correction `c − c_i`.
 pub(crate) fn shift<S: Scalar>(down: &Vectors<S>, state: &Vectors<S>) -> Vector<S> {
     let mut shift = down[CONTROL].as_ref().clone();
     if let Some(own) = state.get(CONTROL) {
@@ -28,7 +29,7 @@ pub(crate) fn shift<S: Scalar>(down: &Vectors<S>, state: &Vectors<S>) -> Vector<
     Arc::new(shift)
 }
 
-/// Uploads Δ_i and keeps `c_i⁺ = c_i − c − Δ_i / (K_i η)`.
+/// Uploads Δ_i and stores `c_i⁺ = c_i − c − Δ_i / (K_i η)` as client state.
 pub(crate) fn finish<S: Scalar>(run: LocalRun<S>, down: &Vectors<S>, state: &Vectors<S>) -> Finished<S> {
     let to_gradient = -S::ONE / (S::of(run.reach.max(1.0)) * run.lr);
     let delta = run.into_delta();
@@ -38,13 +39,13 @@ pub(crate) fn finish<S: Scalar>(run: LocalRun<S>, down: &Vectors<S>, state: &Vec
     Finished { upload: named([(DELTA, delta)]), next: named([(CONTROL, own)]) }
 }
 
-/// The server reads another Δ_i: so does c_i.
+/// Corrects c_i for the compression error in the uploaded Δ_i.
 pub(crate) fn realign<S: Scalar>(next: &mut Vectors<S>, error: &Vectors<S>, steps: u32, lr: S) {
     let to_gradient = -S::ONE / (S::of(f64::from(steps.max(1))) * lr);
     add_error(next, CONTROL, to_gradient, error, DELTA);
 }
 
-/// `w ← w + η_g Δ̄` and the new c.
+/// Sets `w ← w + η_g Δ̄` and updates c.
 pub(crate) fn apply<S: Scalar>(
     server: &mut Vectors<S>,
     mean: &Vectors<S>,

@@ -1,26 +1,26 @@
-//! Matrices of low rank: singular values are shrunk layer by layer, and what is left travels as factors.
+//! Singular value thresholding for each layer, and the encoding of the resulting low-rank matrices as
+//! factors.
 //!
-//! A linear layer `[o, i]` is its matrix. A convolution `[n, m, h, w]` is the matrix of `n·h` rows and `m·w`
-//! columns in which the filter's rows go with its outputs and its columns with its inputs (the order of axes
-//! `n, h, m, w`), as in FedSLR's code. What has one dimension stays as it is.
+//! A linear layer `[o, i]` is already a matrix. A convolution `[n, m, h, w]` is reshaped to `n·h` rows and
+//! `m·w` columns (axis order `n, h, m, w`), as in FedSLR's code. One-dimensional tensors are left unchanged.
 //!
-//! The model *is* the product of its factors as they are sent: both sides multiply them in the same order, so
-//! that a worker that receives factors has the coordinator's bytes.
+//! The model is *defined* as the product of the factors that are sent. Both sides multiply them in the same
+//! order, so a worker reconstructs the coordinator's model bit for bit.
 //!
-//! A worker that does not know factors fetches the model whole.
+//! A worker that does not support factors downloads the full model.
 
 use crate::Scalar;
 use nalgebra::DMatrix;
 
-/// Mark in the place of a rank: the tensor follows as it is.
+/// Sentinel stored in place of a rank when the tensor follows in dense form.
 const DENSE: f64 = -1.0;
-/// Iterations of the singular value decomposition for each row or column.
+/// Iteration limit of the singular value decomposition, per row or column.
 const ITERATIONS: usize = 200;
 
-/// A tensor as a matrix.
+/// A view of a tensor as a matrix.
 #[derive(Debug, Clone, Copy)]
 struct View {
-    /// Outputs, rows of a filter, inputs, columns of a filter.
+    /// The fields `n`, `h`, `m` and `w` are output channels, filter height, input channels and filter width.
     n: usize,
     h: usize,
     m: usize,
@@ -44,7 +44,7 @@ impl View {
         self.m * self.w
     }
 
-    /// Place of a matrix element in the tensor.
+    /// Returns the index in the tensor of a matrix element.
     fn place(&self, row: usize, column: usize) -> usize {
         let output = row / self.h;
         let top = row % self.h;
@@ -54,7 +54,7 @@ impl View {
     }
 }
 
-/// Two thin matrices, row-major: `rows × rank` and `rank × columns`.
+/// Two row-major factors, of shapes `rows × rank` and `rank × columns`.
 struct Factors<S> {
     rank: usize,
     left: Vec<S>,
@@ -62,7 +62,7 @@ struct Factors<S> {
 }
 
 impl<S: Scalar> Factors<S> {
-    /// The product, put into the tensor's order.
+    /// Writes the product of the factors to `tensor`, in the tensor's element order.
     fn multiply(&self, view: View, tensor: &mut [S]) {
         let columns = view.columns();
         let mut line = vec![S::ZERO; columns];
@@ -81,8 +81,8 @@ impl<S: Scalar> Factors<S> {
     }
 }
 
-/// `U √S'` and `√S' Vᵀ` of a matrix, `S' = max(S − τ, 0)` without its zeros; `None`: no decomposition was found,
-/// as for what is not finite.
+/// Returns the factors `U √S'` and `√S' Vᵀ` of a matrix, where `S' = max(S − τ, 0)` with zeros dropped.
+/// Returns `None` if the decomposition fails, for example on non-finite input.
 fn shrink<S: Scalar>(view: View, tensor: &[S], tau: f64) -> Option<Factors<S>> {
     if tensor.iter().any(|value| !value.wide().is_finite()) {
         return None;
@@ -104,8 +104,9 @@ fn shrink<S: Scalar>(view: View, tensor: &[S], tau: f64) -> Option<Factors<S>> {
     })
 }
 
-/// Shrinks the singular values of each matrix of `w` by `tau`, in place. Gives what the result is made from:
-/// for each tensor its rank and its factors, or [`DENSE`] and its values where that is not more.
+/// Shrinks the singular values of each matrix in `w` by `tau`, in place, and returns the encoded result. Each
+/// tensor is encoded as its rank and factors, or as [`DENSE`] and its values if the factors would not be
+/// smaller.
 pub(crate) fn threshold<S: Scalar>(w: &mut [S], shapes: &[Vec<usize>], tau: f64) -> Vec<S> {
     let mut packed = Vec::new();
     let mut rest = w;
@@ -132,7 +133,8 @@ pub(crate) fn threshold<S: Scalar>(w: &mut [S], shapes: &[Vec<usize>], tau: f64)
     packed
 }
 
-/// The model from what [`threshold`] gave; `None` if it is not of these shapes.
+/// Rebuilds the model from the output of [`threshold`]. Returns `None` if the encoding does not match
+/// `shapes`.
 pub(crate) fn rebuild<S: Scalar>(packed: &[S], shapes: &[Vec<usize>]) -> Option<Vec<S>> {
     let mut w = Vec::new();
     let mut rest = packed;
@@ -176,7 +178,7 @@ mod tests {
 
     #[test]
     fn the_golden_matrix() {
-        // From the numpy reference.
+        // The expected values come from the NumPy reference implementation.
         let mut w = [3.0_f64, 1.0, 0.0, 1.0, 2.0, 1.0];
         threshold(&mut w, &[vec![2, 3]], 0.5);
         let want = [

@@ -1,4 +1,4 @@
-//! Parts that several rules share: each file is one idea of the literature, each rule a choice of them.
+//! Building blocks that several algorithms share. Each file implements one technique from the literature.
 
 pub(crate) mod aligned;
 pub(crate) mod amended;

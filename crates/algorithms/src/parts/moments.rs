@@ -1,6 +1,8 @@
-//! Adaptive server steps (Reddi et al., "Adaptive Federated Optimization", 2021, Algorithm 2): the mean
-//! change is a pseudo-gradient. `m ← β₁ m + (1−β₁) Δ̄`, a second moment `v` by the rule, and
-//! `w ← w + η_g m / (√v + τ)`, without bias correction.
+//! Adaptive server optimisers (Reddi et al., "Adaptive Federated Optimization", 2021, Algorithm 2), which
+//! treat the mean change Δ̄ as a pseudo-gradient.
+//!
+//! The server sets `m ← β₁ m + (1−β₁) Δ̄`, updates the second moment `v` as the algorithm specifies, and sets
+//! `w ← w + η_g m / (√v + τ)`. There is no bias correction.
 
 use super::mean::{DELTA, delta_fold, server_vector};
 use crate::{
@@ -10,26 +12,26 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The names of m and v.
-pub(crate) const MOMENTS: &[&str] = &[FIRST, SECOND];
+/// Names of the first and second moments in the server state.
+const MOMENTS: &[&str] = &[FIRST, SECOND];
 const FIRST: &str = "m";
-/// The name of v.
+/// Name of the second moment v.
 pub(crate) const SECOND: &str = "v";
 
-/// Value of v before the first round.
+/// The initial value of the second moment v.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Form {
-    /// `τ²`, as in the paper.
+    /// v starts at `τ²`, as in the paper.
     #[default]
     Reddi,
-    /// 0, as in FL-Simulator's code (which has FedAdam only, with τ = 0.01).
+    /// v starts at 0, as in FL-Simulator's code (which implements only FedAdam, with τ = 0.01).
     FlSimulator,
 }
 
 impl Form {
-    /// The first element of v.
-    pub(crate) fn initial<S: Scalar>(self, name: &str, tau: f64) -> S {
+    /// Returns the initial element value of the server vector `name`.
+    fn initial<S: Scalar>(self, name: &str, tau: f64) -> S {
         match self {
             Self::Reddi if name == SECOND => S::of(tau) * S::of(tau),
             Self::Reddi | Self::FlSimulator => S::ZERO,
@@ -37,7 +39,7 @@ impl Form {
     }
 }
 
-/// τ keeps a coordinate that never moved from becoming 0/0.
+/// Validates the hyperparameters. τ must be positive, or a coordinate that never changes would give 0/0.
 pub(crate) fn check(
     name: &'static str,
     server_lr: f64,
@@ -49,8 +51,8 @@ pub(crate) fn check(
     rule::positive(name, "tau", tau)
 }
 
-/// The server step, with `second(v, Δ̄²)` as the new v.
-pub(crate) fn apply<S: Scalar>(
+/// Applies the server step. `second(v, Δ̄²)` computes the new v.
+fn apply<S: Scalar>(
     server: &mut Vectors<S>,
     mean: &Vectors<S>,
     [server_lr, beta1, tau]: [f64; 3],

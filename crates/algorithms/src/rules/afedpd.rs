@@ -1,12 +1,13 @@
-//! A-FedPD: absent workers get the dual update that the mean of the present ones stands for, so that
-//! duals do not drift from the model (Sun et al., "A-FedPD: Aligning Dual-Drift is All Federated
-//! Primal-Dual Learning Needs", 2024), in the form of `parts/aligned.rs` that costs nothing for absent
+//! A-FedPD: absent workers receive a virtual dual update from the mean of the participating workers, so that
+//! the duals do not drift from the model (Sun et al., "A-FedPD: Aligning Dual-Drift is All Federated
+//! Primal-Dual Learning Needs", 2024). The implementation in `parts/aligned.rs` does no work for absent
 //! workers.
 //!
-//! Traffic: 2d down, 3d for a worker that was counted before; d up. Client state: λ_i (d), which must
-//! survive restarts. Server state: w, Λ (2d), and on disk Λ as it was after each round that is some
-//! worker's last. With everybody it is FedDyn with λ = ρ. With one worker a round all duals stay
-//! identical and nothing about the workers is learnt: use two or more.
+//! Traffic: 2d down (3d for a returning worker), d up. Client state: λ_i (d), which must survive restarts.
+//! Server state: w, Λ (2d), plus a copy of Λ on disk for each round that is some worker's most recent.
+//!
+//! With full participation it equals FedDyn with λ = ρ. Use at least two workers per round: with one, all
+//! duals stay identical and capture nothing about the workers.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -21,15 +22,15 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::of::<AFedPd>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AFedPd {
-    /// Penalty ρ, above 0.
+    /// Penalty coefficient ρ of the augmented Lagrangian, above 0.
     pub prox: f64,
 }
 

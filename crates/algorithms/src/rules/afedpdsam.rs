@@ -1,9 +1,8 @@
-//! A-FedPDSAM: A-FedPD whose local gradients are taken where the loss is worst nearby (Sun et al.,
-//! "A-FedPD: Aligning Dual-Drift is All Federated Primal-Dual Learning Needs", 2024).
+//! A-FedPDSAM: A-FedPD with sharpness-aware minimisation (SAM) in the local steps (Sun et al., "A-FedPD:
+//! Aligning Dual-Drift is All Federated Primal-Dual Learning Needs", 2024).
 //!
-//! Traffic and state as A-FedPD's: 2d down, 3d for a worker that was counted before; d up. Client state:
-//! λ_i (d), which must survive restarts. Server state: w, Λ (2d). Two gradients a step. With `rho = 0`
-//! it is A-FedPD, exactly.
+//! Traffic: 2d down (3d for a returning worker), d up. Client state: λ_i (d), which must survive restarts.
+//! Server state: w, Λ (2d). Each step computes two gradients. With `rho = 0` it is exactly A-FedPD.
 
 use super::afedpd::AFedPd;
 use crate::{
@@ -13,17 +12,17 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Sun et al., NeurIPS 2024, arXiv:2409.18915", ..Rule::of::<AFedPdSam>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AFedPdSam {
-    /// Penalty ρ, above 0.
+    /// Penalty coefficient of the augmented Lagrangian, above 0.
     pub prox: f64,
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
 }
 

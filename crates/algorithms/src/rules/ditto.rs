@@ -1,16 +1,19 @@
-//! Ditto: beside the shared model each worker trains one of its own, which is pulled towards the shared one
-//! (Li, Hu, Beirami and Smith, "Ditto: Fair and Robust Federated Learning Through Personalization", 2021,
-//! Algorithm 1). A wrapper: `base` names the algorithm of the shared model, whose keys stand beside these.
+//! Ditto: each worker also trains a personal model that is regularised towards the shared model (Li, Hu,
+//! Beirami and Smith, "Ditto: Fair and Robust Federated Learning Through Personalization", 2021, Algorithm
+//! 1). Ditto wraps the algorithm named by `base`, which trains the shared model and takes its keys from the
+//! same table.
 //!
-//! `v_i ← v_i − η (∇F_i(v_i) + λ (v_i − w))` for the worker's local steps, on the mini-batches of the shared
-//! run, from the received w on. `v_i` starts at the first w that the worker receives, where the paper starts at
-//! the first model. With `lambda = 0` it is local training and nothing else, exactly; the shared model is the
-//! base's, exactly, whatever λ is.
+//! Each personal step is `v_i ← v_i − η (∇F_i(v_i) + λ (v_i − w))`, where w is the received model. It uses
+//! the same mini-batches as the shared training. `v_i` starts at the first model that the worker receives,
+//! whereas the paper starts it at the initial model. With `lambda = 0` the personal model is exactly local
+//! training. For any λ, the shared model is exactly that of the base algorithm.
 //!
-//! `lambda`: the paper searches it for each task; 0.1 is what the authors of FedSLR compare with.
+//! The paper tunes `lambda` for each task. The default of 0.1 is the value that FedSLR's authors use in their
+//! comparison.
 //!
-//! Traffic: the base's. Client state: the base's and `v_i` (d), which never leaves the worker; lost, it begins
-//! anew. Server state: the base's. Gradients: the base's and one for each step of the personal run.
+//! Traffic and server state: as for the base algorithm. Client state: that of the base algorithm, plus `v_i`
+//! (d), which never leaves the worker and restarts if lost. Each personal step computes one additional
+//! gradient.
 
 use crate::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Rule, Scalar, Vector, Vectors,
@@ -24,7 +27,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule {
     name: NAME,
     citation: "Li, Hu, Beirami and Smith, ICML 2021, arXiv:2012.04221",
@@ -36,19 +39,20 @@ pub const RULE: Rule = Rule {
 const NAME: &str = "ditto";
 const OWN_KEYS: [&str; 5] = ["base", "lambda", "personal_epochs", "personal_steps", "personal_lr"];
 
-/// The wrapper's own keys under `[algorithm]`; the base's stand beside them.
+/// Ditto's hyperparameters under `[algorithm]`. The base algorithm's keys go in the same table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The algorithm of the shared model.
+    /// Name of the algorithm that trains the shared model.
     pub base: String,
-    /// Pull λ of the personal model towards the shared one; 0: none.
+    /// Strength λ of the regularisation of the personal model towards the shared model. 0 disables it.
     pub lambda: f64,
-    /// Passes over the data in a personal run; absent: as in the shared run.
+    /// Passes over the data per round for the personal model. Default: as for the shared model.
     pub personal_epochs: Option<u32>,
-    /// Steps of a personal run; absent: by epochs, or as in the shared run.
+    /// Steps per round for the personal model. Default: determined by `personal_epochs`, or as for the shared
+    /// model.
     pub personal_steps: Option<u32>,
-    /// Learning rate of a personal run; absent: that of the round.
+    /// Learning rate for the personal model. Default: the round's learning rate.
     pub personal_lr: Option<f64>,
 }
 
@@ -83,7 +87,7 @@ fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError
             key,
             counted,
             |count| count >= 1.0,
-            "at least 1; leave the key out for the shared run's",
+            "at least 1; omit the key to use the shared model's setting",
         )?;
     }
     positive(NAME, "personal_lr", personal_lr.unwrap_or(1.0))?;

@@ -1,6 +1,7 @@
-//! FedAdagrad: the server takes Adagrad's step along the mean change (Reddi et al., "Adaptive Federated Optimization", 2021, Algorithm 2).
+//! FedAdagrad: the server applies Adagrad to the mean change (Reddi et al., "Adaptive Federated
+//! Optimization", 2021, Algorithm 2).
 //!
-//! `v ← v + Δ̄²`; see `parts/moments.rs` for the step. The paper has β₁ = 0.
+//! The second moment is `v ← v + Δ̄²`. See `parts/moments.rs` for the step. The paper uses β₁ = 0.
 //!
 //! Traffic: d down, d up. Client state: none. Server state: w, m, v (3d).
 
@@ -15,23 +16,23 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedAdagrad>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAdagrad {
     /// Server learning rate η_g.
     pub server_lr: f64,
-    /// Decay β₁ of the first moment.
+    /// Decay rate β₁ of the first moment, at least 0 and below 1.
     pub beta1: f64,
-    /// Adaptivity τ, above 0.
+    /// Adaptivity τ, the term added to the step's denominator. Must be above 0.
     pub tau: f64,
-    /// `reddi`: v starts at τ², or `fl-simulator`: at 0.
+    /// Initial second moment: τ² with `reddi` (as in the paper), or 0 with `fl-simulator`.
     pub form: Form,
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
 }
 

@@ -1,9 +1,10 @@
-//! FedAdam: the server takes Adam's step along the mean change (Reddi et al., "Adaptive Federated Optimization", 2021, Algorithm 2).
+//! FedAdam: the server applies Adam to the mean change (Reddi et al., "Adaptive Federated Optimization",
+//! 2021, Algorithm 2).
 //!
-//! `v ← β₂ v + (1−β₂) Δ̄²`, no bias correction; see `parts/moments.rs` for the step.
+//! The second moment is `v ← β₂ v + (1−β₂) Δ̄²`, without bias correction. See `parts/moments.rs` for the
+//! step. To match FL-Simulator's code, set `form = "fl-simulator"` and `tau = 0.01`.
 //!
-//! Traffic: d down, d up. Client state: none. Server state: w, m, v (3d). FL-Simulator's code
-//! is `form = "fl-simulator"`, `tau = 0.01`.
+//! Traffic: d down, d up. Client state: none. Server state: w, m, v (3d).
 
 use crate::{
     Algorithm, ParamError, Rule, Scalar,
@@ -16,25 +17,25 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Reddi et al., ICLR 2021, arXiv:2003.00295", ..Rule::of::<FedAdam>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAdam {
     /// Server learning rate η_g.
     pub server_lr: f64,
-    /// Decay β₁ of the first moment.
+    /// Decay rate β₁ of the first moment, at least 0 and below 1.
     pub beta1: f64,
-    /// Decay β₂ of the second moment.
+    /// Decay rate β₂ of the second moment, at least 0 and below 1.
     pub beta2: f64,
-    /// Adaptivity τ, above 0.
+    /// Adaptivity τ, the term added to the step's denominator. Must be above 0.
     pub tau: f64,
-    /// `reddi`: v starts at τ², or `fl-simulator`: at 0.
+    /// Initial second moment: τ² with `reddi` (as in the paper), or 0 with `fl-simulator`.
     pub form: Form,
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
 }
 

@@ -1,15 +1,16 @@
-//! FedADMM: FedPD with a part of the workers in a round.
+//! FedADMM: FedPD with partial participation. Workers contribute dual-corrected models (see
+//! `parts/amended.rs`).
 //!
-//! * `form = "mean"` (default): the server takes the mean of the amended models of the round's workers
-//!   (Wang, Marella and Anderson, "FedADMM: A Federated Primal-Dual Algorithm Allowing Partial
-//!   Participation", 2022). It may oscillate when workers take turns; one worker a round diverges for a
-//!   small ρ.
-//! * `form = "tracking"`: the server follows the mean *change* of the amended models, `2 Δ̄` (Gong, Li
-//!   and Freris, "FedADMM: A Robust Federated Deep Learning Framework with Adaptivity to System
-//!   Heterogeneity", 2022).
+//! * `form = "mean"` (default): the server averages the corrected models of the round's workers (Wang,
+//!   Marella
+//!   and Anderson, "FedADMM: A Federated Primal-Dual Algorithm Allowing Partial Participation", 2022). It can
+//!   oscillate when workers take turns. With one worker per round it diverges for small ρ.
+//! * `form = "tracking"`: the server adds the mean *change* of the corrected models, `2 Δ̄` (Gong, Li and
+//!   Freris,
+//!   "FedADMM: A Robust Federated Deep Learning Framework with Adaptivity to System Heterogeneity", 2022).
 //!
-//! Traffic: d down, d up. Client state: h_i = λ_i/ρ (d); a lost one heals by itself, for the server has
-//! no memory. Server state: w.
+//! Traffic: d down, d up. Client state: h_i = λ_i/ρ (d). Training recovers from a lost h_i, because no server
+//! state depends on it. Server state: w.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -23,17 +24,17 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Wang, Marella and Anderson, CDC 2022, arXiv:2203.15104", ..Rule::of::<FedAdmm>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAdmm {
-    /// `mean` or `tracking`.
+    /// Server update: `mean` averages the dual-corrected models, and `tracking` adds their mean change.
     pub form: Form,
-    /// Penalty ρ, above 0.
+    /// Penalty coefficient ρ of the augmented Lagrangian, above 0.
     pub prox: f64,
     /// Server learning rate η_g.
     pub server_lr: f64,
@@ -90,13 +91,13 @@ impl<S: Scalar> Algorithm<S> for FedAdmm {
     }
 }
 
-/// Use that the server makes of the amended models.
+/// How the server uses the dual-corrected models.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Form {
-    /// Takes their mean.
+    /// Averages the corrected models.
     #[default]
     Mean,
-    /// Moves by the mean of their changes.
+    /// Adds the mean change of the corrected models.
     Tracking,
 }

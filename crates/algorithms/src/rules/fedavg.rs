@@ -1,5 +1,5 @@
-//! FedAvg: the mean of the local changes (McMahan et al., "Communication-Efficient Learning of Deep
-//! Networks from Decentralized Data", 2017, Algorithm 1).
+//! FedAvg: the server adds the mean of the local changes to the model (McMahan et al.,
+//! "Communication-Efficient Learning of Deep Networks from Decentralized Data", 2017, Algorithm 1).
 //!
 //! Traffic: d down, d up. Client state: none. Server state: w.
 
@@ -11,15 +11,15 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "McMahan et al., AISTATS 2017, arXiv:1602.05629", ..Rule::of::<FedAvg>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAvg {
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
     /// Server learning rate η_g.
     pub server_lr: f64,

@@ -1,10 +1,10 @@
-//! FedAvgM: the server adds momentum to the mean change (Hsu, Qi and Brown, "Measuring the Effects of
-//! Non-Identical Data Distribution for Federated Visual Classification", 2019, §4):
-//! `v ← β v + Δ̄`, `w ← w + η_g v`.
+//! FedAvgM: the server applies momentum to the mean change (Hsu, Qi and Brown, "Measuring the Effects of
+//! Non-Identical Data Distribution for Federated Visual Classification", 2019, §4). It sets `v ← β v + Δ̄`
+//! and `w ← w + η_g v`.
 //!
-//! Traffic: d down, d up. Client state: none. Server state: w, v (2d). With `momentum = 0` it is
-//! FedAvg, exactly. The limit of a constant mean change is `η_g / (1 − β)` of it in each round: with a
-//! large β choose η_g below 1.
+//! Traffic: d down, d up. Client state: none. Server state: w, v (2d). With `momentum = 0` it is exactly
+//! FedAvg. A constant mean change is eventually amplified by `η_g / (1 − β)`, so choose η_g below 1 when β is
+//! large.
 
 use crate::{
     Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors, axpy,
@@ -15,17 +15,17 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Hsu, Qi and Brown, 2019, arXiv:1909.06335", ..Rule::of::<FedAvgM>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedAvgM {
     /// Momentum β, at least 0 and below 1.
     pub momentum: f64,
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
     /// Server learning rate η_g.
     pub server_lr: f64,

@@ -1,9 +1,9 @@
-//! FedCM: local gradients are mixed with the mean direction of the last round (Xu et al., "FedCM:
-//! Federated Learning with Client-level Momentum", 2021, Algorithm 2). See `parts/momentum.rs`.
+//! FedCM: local gradients are mixed with the previous round's mean direction (Xu et al., "FedCM: Federated
+//! Learning with Client-level Momentum", 2021, Algorithm 2). See `parts/momentum.rs`.
 //!
-//! Traffic: 2d down, d up. Client state: none, so nothing can be lost: robust for workers that come and
-//! go. Server state: w, M (2d). With `alpha = 1` it is uniform FedAvg, exactly. The first round moves
-//! by `α η` only, for M is still 0.
+//! Traffic: 2d down, d up. Client state: none, which suits workers that join and leave often. Server state:
+//! w, M (2d). With `alpha = 1` it is exactly FedAvg with uniform weighting. The first round has an effective
+//! learning rate of only `α η`, because M is still 0.
 
 use crate::{
     Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -14,14 +14,14 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Xu et al., 2021, arXiv:2106.10874", ..Rule::of::<FedCm>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedCm {
-    /// Share α of the local gradient, above 0 and at most 1.
+    /// Weight α of the local gradient, above 0 and at most 1. The momentum has weight 1 − α.
     pub alpha: f64,
     /// Server learning rate η_g.
     pub server_lr: f64,

@@ -1,9 +1,8 @@
-//! FedDyn: a dynamic regulariser makes the local optima agree with the global one (Acar et al.,
-//! "Federated Learning Based on Dynamic Regularization", 2021, Algorithm 1), in the thin form of
-//! `parts/dynamic.rs`.
+//! FedDyn: a dynamic regulariser aligns the local optima with the global optimum (Acar et al., "Federated
+//! Learning Based on Dynamic Regularization", 2021, Algorithm 1). See `parts/dynamic.rs`.
 //!
-//! Traffic: d down, d up. Client state: h_i (d), which must survive restarts. Server state: w, H (2d).
-//! `prox = 0` is *not* FedAvg: the server still adds H, so 0 is refused.
+//! Traffic: d down, d up. Client state: h_i (d), which must survive restarts. Server state: w, H (2d). `prox
+//! = 0` is rejected: it is *not* FedAvg, because the server would still add H.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -17,14 +16,14 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Acar et al., ICLR 2021, arXiv:2111.04263", ..Rule::of::<FedDyn>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedDyn {
-    /// Regularisation λ (the paper's α), above 0.
+    /// Regularisation coefficient λ (α in the FedDyn paper), above 0.
     pub prox: f64,
 }
 

@@ -1,9 +1,9 @@
-//! FedGamma: SCAFFOLD whose local gradients are taken where the loss is worst nearby (Dai et al.,
-//! "FedGAMMA: Federated Learning With Global Sharpness-Aware Minimization", 2023). The ascent follows
-//! the local gradient alone; the correction is added afterwards.
+//! FedGamma: SCAFFOLD with sharpness-aware minimisation (SAM) in the local steps (Dai et al., "FedGAMMA:
+//! Federated Learning With Global Sharpness-Aware Minimization", 2023). The ascent step uses the uncorrected
+//! local gradient, and the control variate correction is added afterwards.
 //!
-//! Traffic: 2d down, d up. Client state: c_i (d), which must survive restarts. Server state: w, c (2d).
-//! Two gradients a step. With `rho = 0` it is SCAFFOLD, exactly.
+//! Traffic: 2d down, d up. Client state: c_i (d), which must survive restarts. Server state: w, c (2d). Each
+//! step computes two gradients. With `rho = 0` it is exactly SCAFFOLD.
 
 use super::scaffold::Scaffold;
 use crate::{
@@ -13,17 +13,17 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule {
     citation: "Dai et al., IEEE TNNLS 2023, doi:10.1109/TNNLS.2023.3304453",
     ..Rule::of::<FedGamma>()
 };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedGamma {
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
     /// Server learning rate η_g.
     pub server_lr: f64,

@@ -1,17 +1,24 @@
-//! FedInit: workers start a little away from the model, opposite to where they ended last time (Sun,
-//! Shen and Tao, "Understanding How Consistency Works in Federated Learning via Stage-wise Relaxed
-//! Initialization", 2023). A wrapper: `base` names any other algorithm, whose keys stand beside these.
+//! FedInit: each worker starts slightly away from the global model, in the direction opposite to its previous
+//! local model (Sun, Shen and Tao, "Understanding How Consistency Works in Federated Learning via Stage-wise
+//! Relaxed Initialization", 2023). FedInit wraps the algorithm named by `base`, which takes its keys from the
+//! same table.
 //!
-//! `w_{i,0} = w + β (w − w_i)` with `w_i` the worker's last local model; `w_{i,0}` is then the centre of
-//! the base's prox term and the reference of its Δ_i. Official code starts `w_i` at the first model; here
-//! a worker without a last model starts at w, which is also right after a lost state.
+//! A worker starts at `w_{i,0} = w + β (w − w_i)`, where `w_i` is its previous local model. The base
+//! algorithm centres its proximal term on `w_{i,0}` and measures Δ_i from there. The official code
+//! initialises `w_i` to the initial model. Here a worker without a previous model starts at w, which also
+//! handles lost state.
 //!
-//! * `server = "model"` (default): the mean of the local models, as in the paper, and in the code for
-//!   FedDyn, FedSpeed and FedSMOO: the mean of `w_{i,0} − w` is added to what the base does.
-//! * `server = "delta"`: what the base does, as in the code for FedAvg and the others.
+//! * `server = "model"` (default): the server averages the local models, by adding the mean of `w_{i,0} − w`
+//!   to
+//!   the base algorithm's update. This matches the paper, and the official code for FedDyn, FedSpeed and
+//!   FedSMOO.
+//! * `server = "delta"`: the server applies only the base algorithm's update. This matches the official code
+//!   for
+//!   FedAvg and the other algorithms.
 //!
-//! Traffic: the base's, and d up more for `model`. Client state: the base's and `w_i` (d), harmless to
-//! lose. Server state: the base's. With `beta = 0` it is the base, exactly.
+//! Traffic: as for the base algorithm, plus d up with `model`. Client state: that of the base algorithm, plus
+//! `w_i` (d), which is safe to lose. Server state: as for the base algorithm. With `beta = 0` it is exactly
+//! the base algorithm.
 
 use crate::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, Params, RoundFacts, Rule, Scalar, Vectors, axpy,
@@ -24,7 +31,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule {
     name: NAME,
     citation: "Sun, Shen and Tao, NeurIPS 2023, arXiv:2306.05706",
@@ -34,31 +41,31 @@ pub const RULE: Rule = Rule {
 };
 
 const NAME: &str = "fedinit";
-/// Start of a worker's run, less the model; an uploaded vector.
+/// Name of the uploaded vector `w_{i,0} − w`.
 const OFFSET: &str = "offset";
-/// The name of `w_i`; the base must not have one of that name.
+/// Name of `w_i` in the client state. The base algorithm must not use this name.
 const LAST: &str = "last";
 
-/// The wrapper's own keys under `[algorithm]`; the base's stand beside them.
+/// FedInit's hyperparameters under `[algorithm]`. The base algorithm's keys go in the same table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The algorithm that is wrapped.
+    /// Name of the wrapped algorithm.
     pub base: String,
-    /// Relaxation β.
+    /// Relaxation coefficient β, at least 0. 0 disables the relaxed initialisation.
     pub beta: f64,
-    /// Vectors that the server averages: `model` or `delta`.
+    /// Whether the server averages the local models (`model`) or only the local changes (`delta`).
     pub server: Server,
 }
 
-/// Vectors that the server averages.
+/// The quantity that the server averages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Server {
-    /// Local models.
+    /// The local models.
     #[default]
     Model,
-    /// Local changes.
+    /// The local changes.
     Delta,
 }
 
@@ -80,7 +87,7 @@ fn build<S: Scalar>(params: &Params) -> Result<Box<dyn Algorithm<S>>, ParamError
     let Config { base, beta, server } = parse(NAME, &own)?;
     non_negative(NAME, "beta", beta)?;
     if base == NAME {
-        let expected = "an algorithm that is no wrapper itself";
+        let expected = "an algorithm other than `fedinit`";
         return Err(ParamError::Range { rule: NAME, key: "base", value: base, expected });
     }
     let base: Box<dyn Algorithm<S>> = make_base(NAME, &base, &rest)?;

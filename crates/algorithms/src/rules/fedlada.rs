@@ -1,11 +1,13 @@
-//! FedLADA: local AMSGrad whose second moment is shared, amended by the mean direction of the last round
+//! FedLADA: local AMSGrad with a shared second moment, corrected by the previous round's mean direction g_a
 //! (Sun et al., "Efficient Federated Learning via Local Adaptive Amended Optimizer with Linear Speedup",
 //! 2023, Algorithm 1). See `local::Update::Amsgrad` for the step.
 //!
-//! Traffic: 3d down (w, v, g_a), 2d up: the server derives g_a from the changes. Client state: none.
-//! Server state: w, v, g_a (3d). Elements of v̂ must stay below 128 to be counted; clip the gradients.
-//! With `alpha = 0` the model never moves. A local learning rate of an adaptive method belongs here
-//! (0.003 in a published port).
+//! Traffic: 3d down (w, v, g_a), 2d up, since the server derives g_a from the changes. Client state: none.
+//! Server state: w, v, g_a (3d).
+//!
+//! Clip the gradients, because an upload is rejected unless the elements of v̂ stay below 128. With `alpha =
+//! 0` the model never changes. Use a local learning rate that suits adaptive optimisers (a published port
+//! uses 0.003).
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -17,20 +19,21 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Sun et al., 2023, arXiv:2308.00522", ..Rule::of::<FedLada>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedLada {
-    /// Share α of the adaptive step, 0 to 1; the rest follows g_a.
+    /// Weight α of the local adaptive step, from 0 to 1. The previous round's mean direction gets the
+    /// remaining weight.
     pub alpha: f64,
-    /// Decay β₁ of the first moment.
+    /// Decay rate β₁ of the first moment, at least 0 and below 1.
     pub beta1: f64,
-    /// Decay β₂ of the second moment.
+    /// Decay rate β₂ of the second moment, at least 0 and below 1.
     pub beta2: f64,
-    /// ε: v starts at ε², which bounds every step.
+    /// Stability term ε, from 1e-5 to 10. The second moment starts at ε², which bounds every step.
     pub epsilon: f64,
     /// Server learning rate η_g.
     pub server_lr: f64,
@@ -49,7 +52,7 @@ impl Settings for FedLada {
         in_range(Self::NAME, "alpha", self.alpha, |alpha| (0.0..=1.0).contains(&alpha), "0 to 1")?;
         decay(Self::NAME, "beta1", self.beta1)?;
         decay(Self::NAME, "beta2", self.beta2)?;
-        // Its square must not vanish, and its mean is taken in steps of 2^-43.
+        // ε² must not round to zero in the mean, which has a resolution of 2^-43.
         in_range(
             Self::NAME,
             "epsilon",
@@ -104,7 +107,7 @@ impl<S: Scalar> Algorithm<S> for FedLada {
         move_model(server, S::of(self.server_lr), &mean[DELTA]);
         let floor = S::of(self.epsilon) * S::of(self.epsilon);
         for (v, mean) in server_vector(server, SECOND).iter_mut().zip(mean[SECOND].iter()) {
-            // A lying worker must not make the honest ones divide by 0.
+            // The floor stops a Byzantine client from making honest workers divide by 0.
             *v = if *mean > floor { *mean } else { floor };
         }
         let global = server_vector(server, GLOBAL);
@@ -113,5 +116,5 @@ impl<S: Scalar> Algorithm<S> for FedLada {
     }
 }
 
-/// The name of g_a.
+/// Name of the mean direction g_a.
 const GLOBAL: &str = "g";

@@ -1,10 +1,10 @@
-//! FedLESAM: the ascent direction of sharpness-aware minimisation is estimated by the difference between the
-//! model that a worker received last time and the one it receives now: one gradient a step (Fan et al.,
-//! "Locally Estimated Global Perturbations are Better than Local Perturbations for Federated
-//! Sharpness-aware Minimization", 2024). See `parts/estimated.rs` for what the public code does instead.
+//! FedLESAM: sharpness-aware minimisation with one gradient per step. The ascent direction is estimated from
+//! the difference between the previous and the current model that a worker received (Fan et al., "Locally
+//! Estimated Global Perturbations are Better than Local Perturbations for Federated Sharpness-aware
+//! Minimization", 2024). `parts/estimated.rs` lists how the authors' code differs.
 //!
-//! Traffic: d down, d up. Client state: the model received last (d); without it a round has no
-//! perturbation, which is harmless. Server state: w. With `rho = 0` it is FedAvg, exactly.
+//! Traffic: d down, d up. Client state: the previously received model (d). Losing it only skips the
+//! perturbation for one round. Server state: w. With `rho = 0` it is exactly FedAvg.
 
 use super::fedavg::FedAvg;
 use crate::{
@@ -15,16 +15,16 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::of::<FedLesam>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedLesam {
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
     /// Server learning rate η_g.
     pub server_lr: f64,

@@ -1,12 +1,10 @@
-//! FedLESAM-D: the ascent direction of sharpness-aware minimisation is estimated by the difference between the
-//! model that a worker received last time and the one it receives now: one gradient a step (Fan et al.,
-//! "Locally Estimated Global Perturbations are Better than Local Perturbations for Federated
-//! Sharpness-aware Minimization", 2024). See `parts/estimated.rs` for what the public code does instead.
+//! FedLESAM-D: FedDyn with FedLESAM's perturbation, which needs one gradient per step. The ascent direction
+//! is estimated from the difference between the previous and the current model that a worker received (Fan et
+//! al., "Locally Estimated Global Perturbations are Better than Local Perturbations for Federated
+//! Sharpness-aware Minimization", 2024). `parts/estimated.rs` lists how the authors' code differs.
 //!
-//! The local objective is regularised as FedDyn's.
-//!
-//! Traffic: d down, d up. Client state: the model received last and h_i (2d); h_i must survive restarts.
-//! Server state: w, H (2d). With `rho = 0` it is FedDyn, exactly.
+//! Traffic: d down, d up. Client state: the previously received model and h_i (2d), of which h_i must survive
+//! restarts. Server state: w, H (2d). With `rho = 0` it is exactly FedDyn.
 
 use super::feddyn::FedDyn;
 use crate::{
@@ -19,17 +17,17 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::of::<FedLesamD>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedLesamD {
-    /// Regularisation λ (the paper's α), above 0.
+    /// Regularisation coefficient λ (α in the FedDyn paper), above 0.
     pub prox: f64,
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
 }
 

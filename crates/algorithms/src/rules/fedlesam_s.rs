@@ -1,12 +1,10 @@
-//! FedLESAM-S: the ascent direction of sharpness-aware minimisation is estimated by the difference between the
-//! model that a worker received last time and the one it receives now: one gradient a step (Fan et al.,
-//! "Locally Estimated Global Perturbations are Better than Local Perturbations for Federated
-//! Sharpness-aware Minimization", 2024). See `parts/estimated.rs` for what the public code does instead.
+//! FedLESAM-S: SCAFFOLD with FedLESAM's perturbation, which needs one gradient per step. The ascent direction
+//! is estimated from the difference between the previous and the current model that a worker received (Fan et
+//! al., "Locally Estimated Global Perturbations are Better than Local Perturbations for Federated
+//! Sharpness-aware Minimization", 2024). `parts/estimated.rs` lists how the authors' code differs.
 //!
-//! The gradients are corrected as SCAFFOLD's.
-//!
-//! Traffic: 2d down, d up. Client state: the model received last and c_i (2d); c_i must survive
-//! restarts. Server state: w, c (2d). With `rho = 0` it is SCAFFOLD, exactly.
+//! Traffic: 2d down, d up. Client state: the previously received model and c_i (2d), of which c_i must
+//! survive restarts. Server state: w, c (2d). With `rho = 0` it is exactly SCAFFOLD.
 
 use super::scaffold::Scaffold;
 use crate::{
@@ -16,15 +14,15 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Fan et al., ICML 2024, arXiv:2405.18890", ..Rule::of::<FedLesamS>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedLesamS {
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
     /// Server learning rate η_g.
     pub server_lr: f64,

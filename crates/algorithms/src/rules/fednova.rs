@@ -1,9 +1,10 @@
-//! FedNova: workers that take more local steps do not pull harder (Wang et al., "Tackling the Objective
-//! Inconsistency Problem in Heterogeneous Federated Optimization", 2020, eqs. 6 and 7, for local SGD).
+//! FedNova: updates are normalised by their number of local steps, so that workers with more steps do not
+//! dominate (Wang et al., "Tackling the Objective Inconsistency Problem in Heterogeneous Federated
+//! Optimization", 2020, eqs. 6 and 7, for local SGD).
 //!
-//! The mean of the changes *per step* moves the model, times the mean number of steps:
-//! `w ← w + η_g τ Σ p_i Δ_i / K_i` with `τ = Σ p_i K_i`. With equal K_i it is FedAvg. With momentum K_i is the sum of the
-//! weights with which gradients count (the paper's `‖a_i‖₁`), and what is sent is as long as that of K_i plain steps.
+//! The server multiplies the mean change *per step* by the mean number of steps: `w ← w + η_g τ Σ p_i Δ_i /
+//! K_i`, with `τ = Σ p_i K_i`. With equal K_i it is FedAvg. With momentum, K_i is the effective number of
+//! steps (the paper's `‖a_i‖₁`), and the upload is rescaled to the size that plain SGD steps would give.
 //!
 //! Traffic: d down, d and a scalar up. Client state: none. Server state: w.
 
@@ -15,15 +16,15 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Wang et al., NeurIPS 2020, arXiv:2007.07481", ..Rule::of::<FedNova>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedNova {
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
     /// Server learning rate η_g.
     pub server_lr: f64,
@@ -58,7 +59,8 @@ impl<S: Scalar> Algorithm<S> for FedNova {
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, _state: &Vectors<S>) -> Finished<S> {
         let steps = S::of(run.reach / UNIT);
-        // The fold divides by the number of steps, which reach farther with momentum.
+        // The accumulator divides by the actual step count, so rescale to divide by the effective count
+        // instead.
         let shorter = S::of(f64::from(run.steps.max(1)) / run.reach.max(1.0));
         let mut delta = run.into_delta();
         if shorter != S::ONE {
@@ -77,5 +79,6 @@ impl<S: Scalar> Algorithm<S> for FedNova {
 
 const PER_STEP: &str = "per_step";
 const STEPS: &str = "steps";
-/// Steps are sent in units that keep 131,072 of them within the range of a fold.
+/// Step counts are uploaded in multiples of this unit, so that up to 131,072 steps fit the accumulator's
+/// range.
 const UNIT: f64 = 1_024.0;

@@ -1,10 +1,12 @@
-//! FedPD: every worker solves an augmented Lagrangian, and the amended models of *all* workers are
-//! averaged (Zhang et al., "FedPD: A Federated Learning Framework with Adaptivity to Non-IID Data", 2021,
-//! Algorithm 1, communicating in every round). See `parts/amended.rs`.
+//! FedPD: every worker minimises an augmented Lagrangian, and the server averages the dual-corrected models
+//! of *all* workers (Zhang et al., "FedPD: A Federated Learning Framework with Adaptivity to Non-IID Data",
+//! 2021, Algorithm 1, communicating in every round). See `parts/amended.rs`.
 //!
-//! Traffic: d down, d up. Client state: h_i = λ_i/ρ (d); a lost one heals by itself, for the server has
-//! no memory. Server state: w. A run with a part of the workers in a round is refused: that is FedADMM.
-//! With everybody it is FedDyn with λ = ρ.
+//! Traffic: d down, d up. Client state: h_i = λ_i/ρ (d). Training recovers from a lost h_i, because no server
+//! state depends on it. Server state: w.
+//!
+//! Partial participation is rejected: use FedADMM for that. With full participation FedPD equals FedDyn with
+//! λ = ρ.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -18,15 +20,15 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Zhang et al., IEEE TSP 2021, arXiv:2005.11418", ..Rule::of::<FedPd>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedPd {
-    /// Penalty ρ, above 0.
+    /// Penalty coefficient ρ of the augmented Lagrangian, above 0.
     pub prox: f64,
 }
 

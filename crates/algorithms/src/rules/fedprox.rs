@@ -1,7 +1,7 @@
-//! FedProx: local steps are pulled back to the round's start (Li et al., "Federated Optimization in
-//! Heterogeneous Networks", 2020, Algorithm 2, with a fixed number of local steps).
+//! FedProx: a proximal term keeps the local model close to the round's starting point (Li et al., "Federated
+//! Optimization in Heterogeneous Networks", 2020, Algorithm 2, with a fixed number of local steps).
 //!
-//! Traffic: d down, d up. Client state: none. With `prox = 0` it is FedAvg, exactly.
+//! Traffic: d down, d up. Client state: none. With `prox = 0` it is exactly FedAvg.
 
 use crate::{
     Algorithm, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -12,16 +12,16 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Li et al., MLSys 2020, arXiv:1812.06127", ..Rule::of::<FedProx>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedProx {
-    /// Prox coefficient λ; unstable once `lr · (prox + weight_decay) > 2`.
+    /// Proximal coefficient λ, at least 0. Training is unstable if `lr · (prox + weight_decay) > 2`.
     pub prox: f64,
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
     /// Server learning rate η_g.
     pub server_lr: f64,

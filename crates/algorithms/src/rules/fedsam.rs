@@ -1,9 +1,9 @@
-//! FedSAM: local gradients are taken where the loss is worst nearby, which finds flatter minima (Qu et
-//! al., "Generalized Federated Learning via Sharpness Aware Minimization", 2022, Algorithm 1; Caldarola
-//! et al. 2022).
+//! FedSAM: local steps use sharpness-aware minimisation (SAM), which finds flatter minima by taking the
+//! gradient at a nearby point of high loss (Qu et al., "Generalized Federated Learning via Sharpness Aware
+//! Minimization", 2022, Algorithm 1; Caldarola et al. 2022).
 //!
-//! Traffic: d down, d up. Client state: none. Server state: w. Two gradients a step. With `rho = 0` it
-//! is FedAvg, exactly.
+//! Traffic: d down, d up. Client state: none. Server state: w. Each step computes two gradients. With `rho =
+//! 0` it is exactly FedAvg.
 
 use super::fedavg::FedAvg;
 use crate::{
@@ -14,16 +14,16 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Qu et al., ICML 2022, arXiv:2206.02618", ..Rule::of::<FedSam>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSam {
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
-    /// How clients count in the mean: `examples` or `uniform`.
+    /// How updates are weighted: by number of examples (`examples`) or equally (`uniform`).
     pub weighting: Weighting,
     /// Server learning rate η_g.
     pub server_lr: f64,

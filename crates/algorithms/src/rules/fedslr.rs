@@ -1,21 +1,22 @@
-//! FedSLR: a shared model of low rank and a sparse one of each worker's own, trained in two stages (Huang,
-//! Shen, Sun, Lin and Tao, "Fusion of Global and Local Knowledge for Personalized Federated Learning", 2023).
+//! FedSLR: a low-rank shared model plus a sparse personal component for each worker, trained in two stages
+//! (Huang, Shen, Sun, Lin and Tao, "Fusion of Global and Local Knowledge for Personalized Federated
+//! Learning", 2023).
 //!
-//! Stage 1 is FedDyn's local run with λ = `prox` (the paper's 1/η_g), in the thin form of `parts/dynamic.rs`;
-//! the server then shrinks the singular values of each layer by τ = `rank_threshold` / `prox`
-//! (`parts/low_rank.rs`). What is left of low rank goes down as factors.
+//! Stage 1 is FedDyn's local training (`parts/dynamic.rs`) with λ = `prox`, which is the paper's 1/η_g. The
+//! server then shrinks the singular values of each layer by τ = `rank_threshold` / `prox`
+//! (`parts/low_rank.rs`) and sends low-rank layers as factors.
 //!
-//! Stage 2, of the same workers in the same round and before anything is sent: `p_i`, by
-//! `p ← soft(p − η (∇F_i(w + p) + wd·p), η·sparse_threshold)` with the received w frozen, for `sparse_epochs`
-//! passes over the data. A worker uses `w + p_i`, and w alone before it has a `p_i`.
+//! Stage 2 runs on the same workers in the same round, before the upload. It trains the personal component
+//! `p_i` for `sparse_epochs` epochs by `p ← soft(p − η (∇F_i(w + p) + wd·p), η·sparse_threshold)`, with the
+//! received w frozen. A worker's personal model is `w + p_i`, or w until it has a `p_i`.
 //!
-//! Differences to the official code: there `p` of convolutions and linear layers starts as a copy of the first
-//! weights, so that w + p starts at twice them; here it starts at 0. Without the layers' shapes
-//! ([`Algorithm::lay_out`]), and with `rank_threshold = 0`, the shared model is FedDyn's, exactly.
+//! Here `p` starts at 0. The official code initialises `p` for convolutions and linear layers as a copy of
+//! the initial weights, so its w + p starts at twice those weights. If the layer shapes are unknown
+//! ([`Algorithm::lay_out`]) or `rank_threshold = 0`, the shared model is exactly FedDyn's.
 //!
-//! Traffic: d up; down at most d, Σ over layers of min(rank · (rows + columns), rows · columns). Client state:
-//! h_i (d), which must survive restarts, and `p_i` (d), which never leaves the worker. Server state: w, H (2d),
-//! and the factors. Gradients: one a step of each stage.
+//! Traffic: d up, and at most d down (the sum over layers of min(rank · (rows + columns), rows · columns)).
+//! Client state: h_i (d), which must survive restarts, and `p_i` (d), which never leaves the worker. Server
+//! state: w, H (2d) and the factors. Each step of either stage computes one gradient.
 
 use crate::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, RoundFacts, Rule, Scalar, Vector, Vectors, axpy,
@@ -33,24 +34,24 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Huang, Shen, Sun, Lin and Tao, TMLR 2023, arXiv:2302.11051", ..Rule::of::<FedSlr>() };
 
-/// Name of the factors, as they are kept and sent.
+/// Name of the server vector that holds the encoded factors.
 const FACTORS: &str = "w.factors";
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSlr {
-    /// Regularisation λ of stage 1, above 0.
+    /// FedDyn regularisation coefficient λ for the shared model, above 0.
     pub prox: f64,
-    /// Weight of the nuclear norm of each layer of the shared model.
+    /// Coefficient of the nuclear norm penalty on each layer of the shared model.
     pub rank_threshold: f64,
-    /// Weight of the ℓ₁ norm of a worker's own model.
+    /// Coefficient of the ℓ₁ penalty on a worker's personal component.
     pub sparse_threshold: f64,
-    /// Passes over the data in stage 2.
+    /// Passes over the data per round for the personal component, at least 1.
     pub sparse_epochs: u32,
     #[serde(skip)]
     shapes: Vec<Vec<usize>>,
@@ -110,7 +111,7 @@ impl<S: Scalar> Algorithm<S> for FedSlr {
     fn personal(&self, down: &Vectors<S>, state: &Vectors<S>) -> Option<PersonalPlan<S>> {
         let w = &down[MODEL];
         let update = Update::Sparse { threshold: S::of(self.sparse_threshold) };
-        // The steps move p; gradients are taken at p + w.
+        // The steps update p, and gradients are evaluated at p + w.
         let plan = LocalPlan { probe: Probe::Fixed(Arc::clone(w)), update, ..LocalPlan::default() };
         Some(PersonalPlan { start: zeros(state, PERSONAL, w.len()), plan })
     }

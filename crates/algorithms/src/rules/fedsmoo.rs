@@ -1,14 +1,14 @@
-//! FedSMOO: dynamic regularisation, and a perturbation that the workers agree on (Sun et al., "Dynamic
-//! Regularized Sharpness Aware Minimization in Federated Learning", 2023), as the official code does
-//! after its correction of October 2024.
+//! FedSMOO: dynamic regularisation with a SAM perturbation that is kept consistent across workers (Sun et
+//! al., "Dynamic Regularized Sharpness Aware Minimization in Federated Learning", 2023). This follows the
+//! official code after its correction of October 2024.
 //!
-//! Each step, `e = ρ q/‖q‖` with `q = g − μ_i − s`, then `μ_i ← μ_i + e − s`; the server keeps
-//! `s = ρ u/‖u‖` with u the mean of the μ_i. The server's s drops a term of the paper's, as the code
-//! says.
+//! Each step uses the perturbation `e = ρ q/‖q‖` with `q = g − μ_i − s`, then sets `μ_i ← μ_i + e − s`. The
+//! server keeps `s = ρ u/‖u‖`, where u is the mean of the μ_i. As in the official code, s omits one term of
+//! the paper's formula.
 //!
-//! Traffic: 2d down, 2d up. Client state: h_i, μ_i (2d); h_i must survive restarts, a lost μ_i harms the
-//! perturbation only. Server state: w, H, s (3d). Two gradients a step. With `rho = 0` it is FedDyn,
-//! exactly.
+//! Traffic: 2d down, 2d up. Client state: h_i, μ_i (2d). h_i must survive restarts, while losing μ_i only
+//! affects the perturbation. Server state: w, H, s (3d). Each step computes two gradients. With `rho = 0` it
+//! is exactly FedDyn.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -24,16 +24,16 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Sun et al., ICML 2023, arXiv:2305.11584", ..Rule::of::<FedSmoo>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSmoo {
-    /// Regularisation λ (the paper's α), above 0.
+    /// Regularisation coefficient λ (α in the FedDyn paper), above 0.
     pub prox: f64,
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
 }
 
@@ -108,5 +108,5 @@ impl<S: Scalar> Algorithm<S> for FedSmoo {
     }
 }
 
-/// The name of s.
+/// Name of the global perturbation s.
 const ANCHOR: &str = "s";

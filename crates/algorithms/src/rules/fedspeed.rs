@@ -1,16 +1,20 @@
-//! FedSpeed: dynamic regularisation with gradients from an ascent step (Sun et al., "FedSpeed: Larger
-//! Local Interval, Less Communication Round, and Higher Generalization Accuracy", 2023).
+//! FedSpeed: dynamic regularisation with gradients from an ascent step (Sun et al., "FedSpeed: Larger Local
+//! Interval, Less Communication Round, and Higher Generalization Accuracy", 2023).
 //!
-//! * `form = "code"` (default), as the official code does: FedDyn with SAM. The server adds the mean of
+//! * `form = "code"` (default) follows the official code, which is FedDyn with SAM. The server adds the mean
+//!   of
 //!   the duals of *all* workers.
-//! * `form = "paper"`: gradient `(1−α) g(w) + α g(w + ρ g(w))`, not normalised, and the server averages
-//!   amended models of the *round's* workers. The author confirmed the difference (FL-Simulator, issue
-//!   6). With a part of the workers in a round this form oscillates: on two of four workers it stays
-//!   1.2 away from an optimum that the code's form reaches to 5e-16.
+//! * `form = "paper"` uses the unnormalised gradient `(1−α) g(w) + α g(w + ρ g(w))`, and the server averages
+//!   the
+//!   dual-corrected models of the *round's* workers. The author confirmed the difference (FL-Simulator, issue
+//!   6).
+//!   This form oscillates under partial participation: with two of four workers per round, it stays 1.2 away
+//!   from
+//!   an optimum that the `code` form reaches to within 5e-16.
 //!
-//! Traffic: d down, d up. Client state: h_i (d), which must survive restarts in the code's form. Server
-//! state: w, H (2d; the paper's form leaves H at 0). Two gradients a step. With `rho = 0` the code's
-//! form is FedDyn, the paper's form FedADMM, exactly.
+//! Traffic: d down, d up. Client state: h_i (d), which must survive restarts in the `code` form. Server
+//! state: w, H (2d), where the `paper` form leaves H at 0. Each step computes two gradients. With `rho = 0`,
+//! the `code` form is exactly FedDyn and the `paper` form is exactly FedADMM.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -25,20 +29,20 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Sun et al., ICLR 2023, arXiv:2302.10429", ..Rule::of::<FedSpeed>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FedSpeed {
-    /// `code` or `paper`.
+    /// Which version to run: `code` (the official code) or `paper`.
     pub form: Form,
-    /// λ, above 0; the paper's own λ is its inverse.
+    /// Regularisation coefficient, above 0. It is the inverse of the paper's λ.
     pub prox: f64,
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
-    /// Share α of the second gradient, 0 to 1; `paper` only.
+    /// Weight α of the second gradient, from 0 to 1. Used only with `form = "paper"`.
     pub alpha: f64,
 }
 
@@ -109,13 +113,13 @@ impl<S: Scalar> Algorithm<S> for FedSpeed {
     }
 }
 
-/// Source of the rule.
+/// The version of FedSpeed to run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Form {
-    /// The official code.
+    /// The algorithm in the official code.
     #[default]
     Code,
-    /// The paper.
+    /// The algorithm in the paper.
     Paper,
 }

@@ -1,4 +1,8 @@
 //! The federated algorithms, one per file. To add one, declare its module here and add it to [`RULES`].
+//!
+//! Each file's header gives traffic and state in multiples of d, the number of model parameters. In formulas,
+//! w is the global model, Δ_i is worker i's local change, Δ̄ is the mean change, K_i is the number of local
+//! steps, and η and η_g are the local and server learning rates.
 
 pub mod afedpd;
 pub mod afedpdsam;
@@ -29,7 +33,7 @@ pub mod qfedavg;
 pub mod scaffold;
 
 /// Every algorithm, sorted by name.
-// A static, because the functions of a constant would be compiled again in each crate that reads it.
+// This is a static because a constant's functions would be recompiled in every crate that reads it.
 pub static RULES: &[crate::Rule] = &[
     afedpd::RULE,
     afedpdsam::RULE,

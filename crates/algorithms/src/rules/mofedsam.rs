@@ -1,10 +1,12 @@
-//! MoFedSAM: FedCM whose local gradients are taken where the loss is worst nearby (Qu et al.,
-//! "Generalized Federated Learning via Sharpness Aware Minimization", 2022, Algorithm 2). The ascent
-//! uses the unscaled gradient; α scales the second pass.
+//! MoFedSAM: FedCM with sharpness-aware minimisation (SAM) in the local steps (Qu et al., "Generalized
+//! Federated Learning via Sharpness Aware Minimization", 2022, Algorithm 2). The ascent step uses the
+//! unscaled gradient, and α scales the second gradient.
 //!
-//! Traffic: 2d down, d up. Client state: none. Server state: w, M (2d). Two gradients a step. With
-//! `alpha = 1` it is uniform FedSAM, with `rho = 0` FedCM, exactly. Sensitive to ρ: a third party
-//! measured 73.9 % for 0.01 and 55.6 % for 0.1 on CIFAR-10, Dirichlet 0.1, 500 rounds.
+//! Traffic: 2d down, d up. Client state: none. Server state: w, M (2d). Each step computes two gradients.
+//! With `alpha = 1` it is exactly FedSAM with uniform weighting, and with `rho = 0` it is exactly FedCM.
+//!
+//! It is sensitive to ρ: a third party measured 73.9 % with ρ = 0.01 and 55.6 % with ρ = 0.1 (CIFAR-10,
+//! Dirichlet 0.1, 500 rounds).
 
 use super::fedcm::FedCm;
 use crate::{
@@ -17,16 +19,16 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Qu et al., ICML 2022, arXiv:2206.02618", ..Rule::of::<MoFedSam>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MoFedSam {
-    /// Share α of the local gradient, above 0 and at most 1.
+    /// Weight α of the local gradient, above 0 and at most 1. The momentum has weight 1 − α.
     pub alpha: f64,
-    /// Radius ρ of the perturbation; 0: none.
+    /// Radius ρ of the sharpness-aware perturbation, at least 0. 0 disables it.
     pub rho: f64,
     /// Server learning rate η_g.
     pub server_lr: f64,

@@ -1,11 +1,11 @@
-//! q-FedAvg: workers with a high loss count more, for a fairer spread of accuracies (Li et al., "Fair
-//! Resource Allocation in Federated Learning", 2020, Algorithm 2, with `L = 1/η`).
+//! q-FedAvg: workers with a high loss get more weight, which evens out accuracy across workers (Li et al.,
+//! "Fair Resource Allocation in Federated Learning", 2020, Algorithm 2, with `L = 1/η`).
 //!
-//! With `F_i` the worker's loss at the round's start:
-//! `w ← w + Σ F_i^q Δ_i / Σ ( q F_i^{q−1} ‖Δ_i‖²/η + F_i^q )`. With `q = 0` it is uniform FedAvg, exactly.
+//! The update is `w ← w + Σ F_i^q Δ_i / Σ ( q F_i^{q−1} ‖Δ_i‖²/η + F_i^q )`, where `F_i` is the worker's loss
+//! at the start of the round. With `q = 0` it is exactly FedAvg with uniform weighting.
 //!
-//! Traffic: d down, d and a scalar up. Client state: none. Server state: w. A worker passes over its
-//! examples once more, forward, for `F_i`.
+//! Traffic: d down, d and a scalar up. Client state: none. Server state: w. Computing `F_i` costs one extra
+//! forward pass over the worker's examples.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -18,14 +18,15 @@ use crate::{
 use libm::pow;
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule = Rule { citation: "Li et al., ICLR 2020, arXiv:1905.10497", ..Rule::of::<QFedAvg>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct QFedAvg {
-    /// Fairness q: 0 counts all alike, the larger the fairer.
+    /// Fairness exponent q, from 0 to 16. 0 weights all workers equally, and larger values favour workers
+    /// with a high loss.
     pub q: f64,
 }
 
@@ -57,7 +58,7 @@ impl<S: Scalar> Algorithm<S> for QFedAvg {
     }
 
     fn finish(&self, run: LocalRun<S>, _down: &Vectors<S>, _state: &Vectors<S>) -> Finished<S> {
-        // Without data there is no loss, and nothing that would be more or less fair.
+        // A worker without data has no loss, so use the neutral value 1.
         let loss = run.start_loss.map_or(1.0, |loss| loss.max(0.0)) + LOSS_MIN;
         let weight = pow(loss, self.q);
         let lr = run.lr.wide();
@@ -78,7 +79,8 @@ impl<S: Scalar> Algorithm<S> for QFedAvg {
 }
 
 const NORMALISER: &str = "normaliser";
-/// Keeps `F^{q−1}` finite for a worker that has nothing left to learn.
+/// Added to the loss to keep `F^{q−1}` finite when the loss is 0.
 const LOSS_MIN: f64 = 1e-10;
-/// The normaliser is sent in units that keep 131,072 within the range of a fold.
+/// The normaliser is uploaded in multiples of this unit, so that values up to 131,072 fit the accumulator's
+/// range.
 const UNIT: f64 = 1_024.0;

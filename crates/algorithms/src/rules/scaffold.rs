@@ -1,9 +1,8 @@
-//! SCAFFOLD: control variates correct client drift (Karimireddy et al., "SCAFFOLD: Stochastic
-//! Controlled Averaging for Federated Learning", 2020, Algorithm 1, option II), in the thin form of
-//! `parts/control.rs`.
+//! SCAFFOLD: control variates correct client drift (Karimireddy et al., "SCAFFOLD: Stochastic Controlled
+//! Averaging for Federated Learning", 2020, Algorithm 1, option II). See `parts/control.rs`.
 //!
-//! Traffic: 2d down, d up. Client state: c_i (d), which must survive restarts: a lost c_i biases the
-//! limit for ever. Server state: w, c (2d). Invariant: the mean of all c_i equals c.
+//! Traffic: 2d down, d up. Client state: c_i (d), which must survive restarts, because a lost c_i permanently
+//! biases the result. Server state: w, c (2d). The mean of all c_i always equals c.
 
 use crate::{
     Algorithm, Finished, LocalRun, ParamError, RoundFacts, Rule, Scalar, Vectors,
@@ -14,11 +13,11 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The registry's row.
+/// The registry entry of this algorithm.
 pub const RULE: Rule =
     Rule { citation: "Karimireddy et al., ICML 2020, arXiv:1910.06378", ..Rule::of::<Scaffold>() };
 
-/// Keys under `[algorithm]`.
+/// The algorithm's hyperparameters, set under `[algorithm]` in a run file.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Scaffold {

@@ -1,5 +1,5 @@
-//! FedBuff and FedAsync on a parabola, against closed forms: whoever trains for long on `a/2 (w − b)²` ends at
-//! `b + q (w − b)` with `q = (1 − η a)^K`, so that every sequence of versions is a linear recurrence.
+//! Compares FedBuff and FedAsync on a quadratic with closed forms. K steps on `a/2 (w − b)²` end at `b + q (w
+//! − b)` with `q = (1 − η a)^K`, so every sequence of model versions follows a linear recurrence.
 
 use algorithms::{
     MODEL, Params, RoundFacts, Vector, Vectors, make_as,
@@ -11,7 +11,7 @@ const B: f64 = 3.0;
 const Q: f64 = 0.6;
 const START: f64 = -1.0;
 
-/// `Δ` of a worker that was given `w`.
+/// Returns the local change `Δ` of a worker that starts from `w`.
 fn change(w: f64) -> f64 {
     (Q - 1.0) * (w - B)
 }
@@ -20,7 +20,7 @@ fn server() -> Vectors<f64> {
     Vectors::from([(MODEL.to_owned(), Arc::new(vec![START]) as Vector<f64>)])
 }
 
-/// One move of a rule by the change that a buffer or a mix amounts to.
+/// Applies one server update of the named algorithm with the mean change `mean`.
 fn step(rule: &str, keys: &Params, server: &mut Vectors<f64>, mean: f64) {
     let rule = make_as::<f64>(rule, keys).expect("a rule");
     let mean = Vectors::from([("delta".to_owned(), Arc::new(vec![mean]))]);
@@ -53,7 +53,7 @@ fn mixing_models_that_are_one_version_old_follows_its_recurrence() {
     let (p, r) = (1.0 - share, share * Q);
     let root = (p * p + 4.0 * r).sqrt();
     let (e1, e2) = (f64::midpoint(p, root), f64::midpoint(p, -root));
-    // The first two versions are alike: nobody was a version behind before.
+    // The first two versions are equal, because the first update has no older model to start from.
     let first = START - B;
     let (a, b) = ((first - e2 * first) / (e1 - e2), (e1 * first - first) / (e1 - e2));
     let (mut server, mut older) = (server(), START);
@@ -82,7 +82,7 @@ fn a_buffer_of_stale_changes_follows_its_recurrence() {
     for t in 1..40 {
         let w = server[MODEL][0];
         near(w - B, a * e1.powi(t) + b * e2.powi(t));
-        // Four updates of the same age: their weighted sum over their number.
+        // The buffer's mean is the weighted sum of four equally stale updates, divided by four.
         let mean = (0..4).map(|_| weight * change(older)).sum::<f64>() / 4.0;
         step("fedavg", &keys, &mut server, mean);
         older = w;

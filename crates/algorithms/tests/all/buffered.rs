@@ -1,4 +1,4 @@
-//! Buffers beside every rule: their mean is plain, and the rule does not notice them.
+//! Tests model buffers with every algorithm: buffers are simply averaged and do not affect the algorithm.
 
 use algorithms::{
     Algorithm, LocalRun, MODEL, Params, RoundFacts, Vectors,
@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 const D: usize = 3;
 
-/// A worker's part of a round.
+/// A worker's contribution to a round.
 struct Worker {
     examples: u64,
-    /// Where its buffers end.
+    /// The worker's buffers after local training.
     buffers: Vec<f32>,
 }
 
@@ -30,7 +30,7 @@ fn server(algorithm: &dyn Algorithm, buffers: &[f32]) -> Vectors {
     server
 }
 
-/// A round of all workers, as they and the coordinator do it.
+/// Runs one round with all workers, on both the worker side and the coordinator side.
 fn round(algorithm: &dyn Algorithm, server: &mut Vectors, workers: &[Worker]) {
     let mut sums = accumulators(algorithm, D);
     for (number, worker) in workers.iter().enumerate() {
@@ -81,7 +81,7 @@ fn what_is_too_large_for_a_round_comes_with_the_next_ones() {
         round(&algorithm, &mut server, &[Worker { examples: 5, buffers: vec![40_000.0] }]);
         seen.push(server[BUFFERS][0]);
     }
-    // At most 127 units, which are 1, 128 and 16,384.
+    // Each round adds at most 127 units, and the successive units are 1, 128 and 16,384.
     assert_eq!(seen, [128.0, 16_384.0, 40_000.0, 40_000.0]);
 }
 
@@ -90,7 +90,7 @@ fn variances_of_raw_pixels_stay_positive_under_a_server_optimiser() {
     const CHANNELS: u64 = 64;
     let algorithm = buffered("fedadam", vec![CHANNELS as usize]);
     let mut server = server(&algorithm, &[1.0; CHANNELS as usize]);
-    // From nothing to 255²: a channel that sees one colour beside others that see all.
+    // Variances range from 0 (a channel that sees a single colour) to 255².
     let seen = |worker: u64, round: u64, channel: u64| {
         let share = seed::unit(seed::derive(1, "variance", &[worker, round, channel]));
         (if channel.is_multiple_of(8) { 0.0 } else { share * 65_025.0 }) as f32

@@ -1,4 +1,5 @@
-//! Where one algorithm must be another, bit for bit or to rounding, and what the limits are.
+//! Tests the special cases in which one algorithm must equal another (bit for bit or up to rounding), and the
+//! points to which algorithms converge.
 #![allow(
     clippy::unwrap_used,
     clippy::needless_pass_by_value,
@@ -20,7 +21,7 @@ fn turns() -> Vec<Vec<usize>> {
     vec![vec![0, 1], vec![2, 3], vec![0, 2], vec![1, 3]]
 }
 
-/// Trajectories in `f32` and in `f64`, with either form of the clip.
+/// Returns the trajectories in `f32` and in `f64`, with the clipping settings that `adjust` selects.
 fn run(
     kind: &str,
     params: &Value,
@@ -49,10 +50,10 @@ struct Shape {
     rounds: usize,
 }
 
-/// An algorithm by the name of its rule, with its keys.
+/// An algorithm's name and hyperparameters.
 struct Configured(&'static str, Value);
 
-/// Equal bits in both number types and both forms of the clip.
+/// Asserts bit-identical trajectories for both scalar types and both clipping forms.
 fn identical(a: Configured, b: Configured) {
     let schedule = golden().problem.schedule;
     for adjust in [(|_| {}) as fn(&mut Shape), |shape| shape.compat = false, |shape| shape.clip = Some(0.5)] {
@@ -61,7 +62,7 @@ fn identical(a: Configured, b: Configured) {
     }
 }
 
-/// Equal but for the order of operations.
+/// Asserts that the trajectories are equal up to rounding.
 fn equal(a: Configured, b: Configured, schedule: &[Vec<usize>], adjust: fn(&mut Shape)) {
     let (left, right) = (run(a.0, &a.1, schedule, adjust), run(b.0, &b.1, schedule, adjust));
     let double = distance(&left.1, &right.1);
@@ -121,7 +122,7 @@ fn primal_dual_methods_agree_when_everybody_takes_part() {
     equal(Configured("fedadmm", json!({})), Configured("feddyn", json!({})), &full, |_| {});
     let paper = json!({"form": "paper", "rho": 0.0});
     equal(Configured("fedspeed", paper), Configured("feddyn", json!({})), &full, |shape| shape.clip = None);
-    // Penalty and regularisation are not unrelated to the result.
+    // As a control, a different coefficient must give a different result.
     let other = run("feddyn", &json!({"prox": 0.2}), &full, |_| {});
     assert!(distance(&other.1, &run("fedpd", &json!({}), &full, |_| {}).1) > 1e-3);
 }
@@ -151,7 +152,7 @@ fn one_client_scaffold_is_sgd() {
     assert!(distance(&scaffold, &sgd) < 1e-10);
 }
 
-/// The textbook: the server keeps every c_i and takes both vectors from each client.
+/// Compares with textbook SCAFFOLD, where the server stores every c_i and each client uploads both vectors.
 #[test]
 fn the_thin_scaffold_is_the_textbook() {
     let problem = golden().problem;
@@ -186,7 +187,7 @@ fn the_thin_scaffold_is_the_textbook() {
     }
 }
 
-/// The textbook: the server writes every dual in every round.
+/// Compares with textbook A-FedPD, where the server updates every dual in every round.
 #[test]
 fn the_cheap_afedpd_is_the_naive_one() {
     let problem = golden().problem;
@@ -226,7 +227,7 @@ fn one_worker_a_round_teaches_afedpd_nothing() {
     let mut federation = Federation::<f64>::new(&problem, "afedpd", &json!({"prox": 0.5}));
     let server = federation.run(&[vec![0], vec![1], vec![2], vec![3]], 8);
     assert_eq!(server.len(), 8);
-    // Each dual is what the server's was after the worker's round: the differences are all zero.
+    // Each worker's dual equals the server's dual after that worker's round.
     for (state, then) in federation.states.iter().zip(&federation.recalled) {
         let (own, then) = (&state["dual"], &then.as_ref().unwrap()["dual"]);
         assert!(distance(&[own.to_vec()], &[then.to_vec()]) < 1e-12);
@@ -235,7 +236,7 @@ fn one_worker_a_round_teaches_afedpd_nothing() {
 
 #[test]
 fn feddyn_without_a_pull_doubles_its_first_step() {
-    // Not FedAvg: 0 itself is refused.
+    // FedDyn does not reduce to FedAvg. A `prox` of exactly 0 is rejected, so use a tiny value.
     let problem = golden().problem;
     let mut dynamic = Federation::<f64>::plain(&problem, "feddyn", &json!({"prox": 1e-30}));
     let mut mean = Federation::<f64>::plain(&problem, "fedavg", &json!({"weighting": "uniform"}));
@@ -261,7 +262,7 @@ fn the_agreed_perturbation_of_fedsmoo_keeps_its_radius() {
         federation.round(t, &problem.schedule[t % problem.schedule.len()]);
         assert!(norm(&federation.server["s"]) <= 0.1 + 1e-12);
     }
-    // One step of the first round is FedSpeed's.
+    // With one step, the first round equals FedSpeed's.
     let first = |kind: &str| {
         let mut federation = Federation::<f64>::new(&problem, kind, &json!({"rho": 0.1}));
         federation.steps = vec![1; 4];
@@ -270,9 +271,9 @@ fn the_agreed_perturbation_of_fedsmoo_keeps_its_radius() {
     assert!(distance(&[first("fedsmoo")], &[first("fedspeed")]) < 1e-12);
 }
 
-// === Limits ===
+// Convergence tests.
 
-/// `|w − w*|` after many rounds.
+/// Returns the distance `|w − w*|` to the optimum after many rounds.
 fn limit(kind: &str, params: &Value, schedule: &[Vec<usize>]) -> f64 {
     let golden = golden();
     let mut federation = Federation::<f64>::plain(&golden.problem, kind, params);
@@ -308,7 +309,8 @@ fn fedspeed_as_published_oscillates_when_workers_take_turns() {
     assert!((1.0..1.5).contains(&error), "{error}");
 }
 
-/// Gradient of the weighted objective in the limit, for workers that take 1 to 16 local steps.
+/// Returns the gradient norm of the weighted objective at convergence, with workers that take 1 to 16 local
+/// steps.
 fn drift(kind: &str) -> f64 {
     let mut problem: Problem = golden().problem;
     problem.sizes = vec![25.0; 4];
@@ -322,7 +324,7 @@ fn drift(kind: &str) -> f64 {
 fn unequal_steps_pull_fedavg_away_but_not_fednova() {
     let (biased, normalised) = (drift("fedavg"), drift("fednova"));
     assert!(biased > 0.3, "{biased}");
-    // The rest is the drift within a round, of the order of the step size.
+    // The remaining error is client drift within a round, which is of the order of the step size.
     assert!(normalised < 0.02 * biased, "{normalised} {biased}");
 }
 

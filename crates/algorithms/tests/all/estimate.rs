@@ -1,4 +1,4 @@
-//! Estimated gradients against a reference in Python, and against what theory says of them.
+//! Compares SPSA gradient estimates with a Python reference and with their theoretical bias and variance.
 
 use algorithms::{
     estimate::{Directions, Estimator, Law, element, key},
@@ -62,7 +62,7 @@ fn all_near(got: &[f64], want: &[f64]) {
 }
 
 impl Golden {
-    /// Mean loss of the frozen classifier on a worker's examples, with a prompt that is added to each.
+    /// Returns the frozen classifier's mean loss on a worker's examples, with `prompt` added to each example.
     fn loss(&self, worker: &str, prompt: &[f64]) -> f64 {
         let (inputs, labels) = &self.data[worker];
         let of = |input: &Vec<f64>, label: usize| {
@@ -81,7 +81,7 @@ impl Golden {
         by.gradient(w, directions, grad, losses).unwrap_or_else(|never| match never {})
     }
 
-    /// A worker's local run with the published sequences, which go on from round to round.
+    /// Runs a worker's local steps with the published gain sequences, which continue across rounds.
     fn local(&self, worker: &str, round: u64, expected: &Expected, law: Law, start: &[f64]) -> Vec<f64> {
         let Settings { steps, draws, beta, a, c, alpha, gamma, o } = expected.local;
         let (mut w, mut grad) = (start.to_vec(), vec![0.0; start.len()]);
@@ -136,7 +136,7 @@ fn three_workers_tune_a_prompt_as_the_reference_does() {
     }
 }
 
-/// Estimates of the slope of a line, one draw each.
+/// Returns single-draw gradient estimates for a linear function.
 fn of_a_line(slope: &[f64], law: Law, estimates: u64) -> Vec<Vec<f64>> {
     let by = Estimator { draws: 1, reach: 0.01, law };
     let loss = |w: &[f64]| w.iter().zip(slope).map(|(w, g)| w * g).sum::<f64>();

@@ -1,12 +1,12 @@
-//! Trajectories of the four-client quadratic problem against an independent float64 implementation
-//! (numpy): to 1e-9 in `f64`, to 2e-5 in `f32`.
+//! Compares trajectories on the four-client quadratic problem with an independent float64 NumPy
+//! implementation, to 1e-9 in `f64` and 2e-5 in `f32`.
 
 use crate::common::{Federation, Golden, Mean, distance, golden};
 use algorithms::{LocalRun, MODEL, make, rules::RULES, seed};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Trajectory, rule, keys.
+/// Returns `(trajectory name, algorithm, hyperparameters)` for every reference trajectory.
 fn table() -> Vec<(&'static str, &'static str, Value)> {
     let uniform = json!({"weighting": "uniform"});
     let optimiser = |more: &Value| {
@@ -47,7 +47,7 @@ fn table() -> Vec<(&'static str, &'static str, Value)> {
         ("fedinit_fedspeed", "fedinit", init(json!({"base": "fedspeed", "prox": 0.1, "rho": 0.1}))),
         ("afedpd", "afedpd", json!({"prox": 0.1})),
         ("fedadmm_active", "fedadmm", json!({"prox": 0.1})),
-        // Its low-rank step is the identity where there is no matrix.
+        // FedSLR's low-rank step does nothing when the model has no matrices.
         ("fedslr_stage1_nothr", "fedslr", json!({"prox": 0.1})),
     ]
 }
@@ -65,7 +65,7 @@ fn follow<S: Mean>(golden: &Golden, name: &str, kind: &str, params: &Value) -> f
         federation.clip = None;
     }
     if kind == "fedinit" {
-        // The reference starts w_i at the first model.
+        // The reference initialises w_i to the initial model.
         for state in &mut federation.states {
             state.insert("last".to_owned(), federation.server[MODEL].clone());
         }
@@ -142,7 +142,7 @@ fn a_newcomer_keeps_mirrored_vectors_in_balance() {
     }
 }
 
-/// A stored run must go on with the numbers that it began with.
+/// Pins the exact results, because a stored run must resume with unchanged arithmetic.
 #[test]
 fn the_first_four_rules_keep_their_bytes() {
     let problem = golden().problem;
@@ -182,7 +182,7 @@ fn bad_parameters_are_named() {
 
 #[test]
 fn what_a_run_carries_is_optional() {
-    // A trainer that knows no gradients (a bare vector) gives a plain run.
+    // A trainer without gradients returns only the weights and no optimiser state.
     for rule in RULES {
         let problem = golden().problem;
         let federation = Federation::<f32>::new(&problem, rule.name, &json!({}));

@@ -1,4 +1,4 @@
-//! Tests of the public interface, in one program: separate ones would each compile the same generic code.
+//! Tests of the public interface. They form one binary so that the generic code is compiled only once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod asynchronous;
@@ -14,7 +14,8 @@ mod personal;
 mod state;
 mod subspace;
 
-// What files of `crates/algorithms/src/rules` find in their crate.
+// The generated files in `fixtures/written` import these from the crate root, as files in
+// `crates/algorithms/src/rules` do.
 use algorithms::{
     Algorithm, Finished, LocalRun, MODEL, ParamError, RoundFacts, Rule, Scalar, Vectors, fold, local, rule,
     scale, zeros,

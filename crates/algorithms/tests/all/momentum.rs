@@ -1,5 +1,5 @@
-//! Rules that make mean gradients of changes, on clients whose steps have momentum: exact where the gradients' weights
-//! are added up, and far off where steps are counted.
+//! Tests algorithms that derive mean gradients from weight changes when clients use momentum. They are exact
+//! with the effective step count, and far off with the actual step count.
 
 use crate::common::{Federation, golden, norm};
 use algorithms::{
@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 
 const THETA: f32 = 0.9;
 
-/// A rule on clients with momentum, as a run file's `local.optimizer` makes it.
+/// Wraps an algorithm so that clients use momentum, as `local.optimizer` in a run file does.
 #[derive(Debug)]
 struct Heavy {
     base: Box<dyn Algorithm<f64>>,
-    /// Whether steps are counted as those of plain SGD.
+    /// Whether to use the actual step count, as if the steps were plain SGD.
     is_naive: bool,
 }
 
@@ -42,7 +42,7 @@ impl Algorithm<f64> for Heavy {
     }
 }
 
-/// The limit's `‖∇F‖`, of clients that take these numbers of steps with this learning rate.
+/// Returns `‖∇F‖` at convergence for clients with these step counts and this learning rate.
 fn limit(kind: &str, lr: f64, steps: &[u32], is_naive: bool) -> f64 {
     limit_with(kind, &json!({}), lr, steps, is_naive)
 }

@@ -1,4 +1,4 @@
-//! Momentum and Adam against PyTorch's optimizers: to 1e-12 in `f64`, to 1e-5 in `f32`.
+//! Compares momentum and Adam with PyTorch's optimisers, to 1e-12 in `f64` and 1e-5 in `f32`.
 
 use algorithms::{
     Scalar,
@@ -35,7 +35,7 @@ fn update<S: Scalar>(name: &str) -> Update<S> {
     }
 }
 
-/// The largest difference from the recorded weights over all steps.
+/// Returns the largest difference from the recorded weights over all steps.
 fn worst<S: Scalar>(recorded: &Recorded, case: &Case) -> f64 {
     let [start, slope, least] = [&recorded.start, &recorded.slope, &recorded.least]
         .map(|values| values.iter().map(|x| S::of(*x)).collect::<Vec<S>>());

@@ -1,5 +1,5 @@
-//! Rules as formulas against the same rules in Rust and the reference, on the golden problem. `python/tests/test_rule.py`
-//! writes the formulas.
+//! Compares custom algorithms with their built-in equivalents and with the reference, on the golden problem.
+//! `python/tests/test_rule.py` generates the formulas.
 
 #[path = "../fixtures/written/mod.rs"]
 mod written;
@@ -44,7 +44,7 @@ fn scaffold_is_the_reference_and_the_rule_in_rust() {
     let ours = follow::<f64>("own", &own("Scaffold"));
     let in_f32 = [follow::<f32>("own", &own("Scaffold")), follow::<f32>("scaffold", &json!({}))];
     for (found, most) in [
-        // The reference has twelve decimals.
+        // The reference is stored with twelve decimal places.
         (distance(&ours[..reference.len()], reference), 1.001e-12),
         (distance(&ours, &follow::<f64>("scaffold", &json!({}))), 5e-16),
         (distance(&in_f32[0], &in_f32[1]), 5.5e-7),
@@ -122,7 +122,7 @@ fn steps_and_state_of_ones_own_change_the_path() {
 
 #[test]
 fn adam_as_a_step_is_adam() {
-    // The same formula with the same moments: only where `epsilon` is added differs.
+    // The formula and the moments are Adam's. Only the position of `epsilon` differs.
     let run = |step: u32| {
         let params = own("LocalAdam");
         let algorithm = algorithms::make_as::<f64>("own", params.as_object().unwrap()).unwrap();

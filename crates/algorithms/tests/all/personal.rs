@@ -1,5 +1,5 @@
-//! Personal models: what Ditto promises exactly, what frozen parts and the sparse step are by hand, and that a
-//! base does not notice what is personal.
+//! Tests personalisation: Ditto's exact properties, worked examples of frozen layers and the sparse step, and
+//! that personal state does not affect the base algorithm.
 #![allow(clippy::single_range_in_vec_init, reason = "one range of tensors is what is meant")]
 
 use crate::common::{Federation, distance, golden};
@@ -51,7 +51,7 @@ fn without_a_pull_ditto_is_local_training_exactly() {
 
 #[test]
 fn ditto_comes_to_the_optimum_of_its_objective() {
-    // The shared model stands still, so v_i goes to the zero of A (v - b) + λ (v - w).
+    // The shared model is fixed, so v_i converges to the root of A (v - b) + λ (v - w).
     let lambda = 0.7;
     let problem = golden().problem;
     let mut federation =
@@ -63,7 +63,7 @@ fn ditto_comes_to_the_optimum_of_its_objective() {
         let rest = slope.map(|(g, (v, w))| (g + lambda * (v - w)).abs()).fold(0.0, f64::max);
         assert!(rest < 1e-9, "client {client}: {rest:e}");
     }
-    // A stronger pull keeps it nearer to the shared model.
+    // A larger λ keeps the personal model closer to the shared model.
     let gap = |lambda: f64| {
         let mut federation = ditto(&json!({"lambda": lambda}));
         federation.run(&[vec![0, 1, 2, 3]], 40);
@@ -93,7 +93,7 @@ fn frozen_parts_stay_and_do_not_count_in_the_norm() {
         assert_eq!(run.end[1..], [2.0, 3.0, 4.0]);
         assert!(run.end[0] < 1.0);
     }
-    // A gradient of length 0.5 in what is free: the clip at 1 does nothing.
+    // The unfrozen part of the gradient has norm 0.5, so clipping at 1 has no effect.
     let plan = LocalPlan { frozen, ..LocalPlan::default() };
     assert!((steps(&[1.0; 4], &plan, &[0.5, 9.0, 9.0, 0.0], 1).end[0] - 0.95).abs() < 1e-15);
 }
@@ -141,7 +141,7 @@ fn every_base_stands_still_where_parts_are_personal() {
     }
 }
 
-/// Singular values of a 2 × 2 matrix, the larger one first.
+/// Returns the singular values of a 2 × 2 matrix, largest first.
 fn singular(m: &[f64]) -> [f64; 2] {
     let (square, det) = (m.iter().map(|x| x * x).sum::<f64>(), (m[0] * m[3] - m[1] * m[2]).abs());
     let (sum, gap) = ((square + 2.0 * det).sqrt(), (square - 2.0 * det).max(0.0).sqrt());
@@ -192,7 +192,7 @@ fn fedslr_leaves_factors_that_make_the_model() {
         assert_eq!(federation.algorithm.unpack(&packed, &[vec![2, 2], vec![1]]).unwrap(), w);
     }
     assert!(federation.imbalance(4) < 1e-12, "the mean of the memories is as without");
-    // The sparse part of a worker is its own: it fits what the shared model cannot.
+    // The worker's sparse personal component fits what the shared model cannot.
     let own = &federation.states[0][PERSONAL];
     assert!(own.iter().any(|p| *p != 0.0));
     let model = federation.algorithm.personal_model(&federation.server["w"], &federation.states[0]).unwrap();
@@ -200,7 +200,7 @@ fn fedslr_leaves_factors_that_make_the_model() {
         assert_eq!(*model, p + w);
     }
     assert_eq!(federation.algorithm.personal_model(&federation.server["w"], &federation.states[3]), None);
-    // A strong pull to zero leaves nothing.
+    // A large ℓ₁ penalty sets the personal component to zero.
     let keys = json!({"sparse_threshold": 1e6});
     let mut sparse = Federation::<f64>::new(&golden().problem, "fedslr", &keys);
     sparse.round(0, &[0, 1]);

@@ -1,6 +1,6 @@
-//! The cost of client state that is lost, or counted on one side only: over the whole registry, by what each
-//! rule declares of itself. The round machine's promise is that none of it happens; these tests say what the
-//! promise is worth.
+//! Measures the effect of losing client state, or of applying an update on only one side, for every algorithm
+//! in the registry according to its declared properties. The round state machine guarantees that neither
+//! happens, and these tests show why that guarantee matters.
 
 use crate::common::{Federation, golden, norm};
 use algorithms::{Rule, Vectors, rules::RULES};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 const FULL: &[usize] = &[0, 1, 2, 3];
 
-/// Perturbation moves the limit of SAM, and adaptive steps never come to rest: both off.
+/// Returns parameters that disable SAM, which shifts the limit, and adaptive steps, which never settle.
 fn params(rule: &Rule) -> Value {
     let keys = (rule.defaults)();
     let mut params = json!({});
@@ -24,7 +24,7 @@ fn plain(rule: &Rule) -> Federation<f64> {
     Federation::plain(&golden().problem, rule.name, &params(rule))
 }
 
-/// The limit's `‖∇F‖` after `event`, in a run that had converged.
+/// Applies `event` to a converged run and returns `‖∇F‖` once the run has converged again.
 fn after(rule: &Rule, event: fn(&mut Federation<f64>)) -> f64 {
     let mut federation = plain(rule);
     for _ in 0..1_500 {
@@ -42,7 +42,7 @@ fn lose(federation: &mut Federation<f64>) {
 }
 
 fn forget(federation: &mut Federation<f64>) {
-    // Before the limit, where an update is not zero.
+    // Move the model away from the optimum so that the lost update is not zero.
     let w = federation.w().iter().map(|w| w + 1.0).collect();
     federation.server.insert(algorithms::MODEL.to_owned(), std::sync::Arc::new(w));
     federation.forgetful = vec![1];
@@ -71,7 +71,7 @@ fn a_state_lost_on_one_side_biases_mirrored_rules_for_ever() {
 
 #[test]
 fn the_bias_of_feddyn_is_the_lost_memory() {
-    // ∇F(w∞) = λ h_0 / N with the memory that was lost.
+    // At convergence ∇F(w∞) = λ h_0 / N, where h_0 is the lost state.
     let rule = RULES.iter().find(|rule| rule.name == "feddyn").unwrap();
     let mut federation = plain(rule);
     federation.run(&[FULL.to_vec()], 2_000);
@@ -85,7 +85,7 @@ fn the_bias_of_feddyn_is_the_lost_memory() {
 
 #[test]
 fn a_lost_control_variate_stays_lost() {
-    // mean c_i − c = −c_0/N for ever.
+    // The imbalance mean c_i − c = −c_0/N is permanent.
     let rule = RULES.iter().find(|rule| rule.name == "scaffold").unwrap();
     let mut federation = plain(rule);
     federation.run(&[FULL.to_vec()], 500);
@@ -98,7 +98,7 @@ fn a_lost_control_variate_stays_lost() {
 
 #[test]
 fn a_lost_dual_of_afedpd_is_a_bias_too() {
-    // It has no mirrored vector: absent workers' duals move with the server's.
+    // A-FedPD declares no mirrored vector, because absent workers' duals follow the server's.
     let rule = RULES.iter().find(|rule| rule.name == "afedpd").unwrap();
     assert!(after(rule, |_| {}) < 1e-10);
     let biased = after(rule, lose);
@@ -112,7 +112,7 @@ fn rules_whose_server_has_no_memory_heal() {
         let (before, healed) = (after(rule, |_| {}), after(rule, lose));
         assert!((before - healed).abs() < 1e-9, "{name}: {before:e} {healed:e}");
     }
-    // The perturbation's dual of FedSMOO may be lost, its memory not.
+    // FedSMOO recovers from losing the perturbation dual μ, but not from losing h.
     let rule = RULES.iter().find(|rule| rule.name == "fedsmoo").unwrap();
     let healed = after(rule, |federation| {
         federation.states[0].remove("mu");

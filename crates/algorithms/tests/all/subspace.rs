@@ -1,4 +1,5 @@
-//! The subspace method against golden values of a small network with ReLU, 5-4-3, one leaver and three others.
+//! Compares subspace unlearning with golden values for a 5-4-3 ReLU network, with one departing client and
+//! three others.
 
 use algorithms::subspace::{Climb, Directions, Gram, Layer, across, layers_of, observe};
 use serde_json::Value;
@@ -6,7 +7,7 @@ use std::convert::Infallible;
 
 const TOLERANCE: f64 = 1e-9;
 
-/// Numbers of nested lists, end to end.
+/// Flattens nested JSON lists of numbers.
 fn flat(value: &Value) -> Vec<f64> {
     match value {
         Value::Array(items) => items.iter().flat_map(flat).collect(),
@@ -36,13 +37,13 @@ impl Client {
     }
 }
 
-/// Output of a layer before its rectifier.
+/// Returns a layer's output before the ReLU.
 fn output(layer: &Layer, w: &[f64], x: &[f64]) -> Vec<f64> {
     let rows = w[layer.weight.clone()].chunks_exact(layer.inputs).zip(&w[layer.bias.clone()]);
     rows.map(|(row, bias)| row.iter().zip(x).map(|(w, x)| w * x).sum::<f64>() + bias).collect()
 }
 
-/// Mean loss of a network of two layers, and its gradient.
+/// Returns the mean loss of a two-layer network and its gradient.
 fn loss(layers: &[Layer], w: &[f64], client: &Client) -> (f64, Vec<f64>) {
     let (mut loss, mut gradient) = (0.0, vec![0.0; w.len()]);
     let share = 1.0 / client.labels.len() as f64;
@@ -103,7 +104,7 @@ fn golden_values_are_met() {
         let kept: Vec<Directions> = sums.iter().map(|sum| sum.directions(energy)).collect();
         assert_eq!(kept.iter().map(|kept| kept.count() as f64).collect::<Vec<_>>(), flat(&case["k"]));
         for ((kept, layer), want) in kept.iter().zip(&layers).zip(case["projectors"].as_array().unwrap()) {
-            // The unit matrix less the projector.
+            // Projecting the identity matrix gives I − B Bᵀ, from which the projector follows.
             let unit = |at: usize| f64::from(u8::from(at.is_multiple_of(layer.inputs + 1)));
             let mut rest: Vec<f64> = (0..layer.inputs * layer.inputs).map(unit).collect();
             kept.leave_alone(&mut rest);

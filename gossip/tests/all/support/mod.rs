@@ -1,5 +1,5 @@
-//! A network of machines on a virtual clock: seeded loss, delay, reordering and duplication, crashes,
-//! partitions and an operator who evicts. After every event it counts the mass.
+//! A simulated network of peers on a virtual clock. It has seeded loss, delay, reordering and duplication, as
+//! well as crashes, partitions and evictions. It checks mass conservation after every event.
 
 #![allow(clippy::unwrap_used, dead_code, unreachable_pub, reason = "tests, each of which uses a part of it")]
 
@@ -20,18 +20,19 @@ use std::{
 
 pub type Node = Machine<f64>;
 
-/// How bad the network is.
+/// The network's fault rates.
 #[derive(Debug, Clone, Copy)]
 pub struct Faults {
-    /// Probability that a message is lost, whatever it is.
+    /// Probability that any message is lost.
     pub loss: f64,
-    /// Probability that it comes twice.
+    /// Probability that a message is delivered twice.
     pub duplicate: f64,
-    /// Largest delay in milliseconds; delays are drawn one by one, so messages overtake each other.
+    /// Maximum delay in milliseconds. Each message's delay is sampled independently, so messages can be
+    /// reordered.
     pub delay: usize,
 }
 
-/// Where everybody begins.
+/// The initial model of every node.
 const ORIGIN: [f64; 3] = [0.0; 3];
 
 pub const CALM: Faults = Faults { loss: 0.0, duplicate: 0.0, delay: 1 };
@@ -45,20 +46,20 @@ enum Due {
         done: Done<f64>,
     },
     Tick(Member),
-    /// A peer tells another what it knows of the membership.
+    /// A peer sends its membership to another peer.
     Gossip,
 }
 
 #[derive(Debug)]
 pub struct Peer {
     pub node: Node,
-    /// Crashed: keeps its state and does nothing.
+    /// Whether the peer has crashed. It keeps its state but handles no events.
     pub down: bool,
     pub left: bool,
     wake: Option<u64>,
 }
 
-/// Return of a peer that was evicted while alive.
+/// How a peer rejoins after being evicted while alive.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Return {
     /// Comes back with its own model and mass 1.
@@ -72,33 +73,34 @@ pub struct Net {
     pub now: u64,
     pub faults: Faults,
     pub peers: BTreeMap<u64, Peer>,
-    /// One side of a partition.
+    /// The nodes on one side of a partition.
     pub cut: BTreeSet<u64>,
     pub return_by: Return,
-    /// Step size, and for each id the diagonal and the optimum of its quadratic.
+    /// The step size. The next field holds the diagonal and optimum of each node's quadratic.
     pub eta: f64,
     pub tasks: BTreeMap<u64, (Vec<f64>, Vec<f64>)>,
-    /// Examples that each node has more than the last; 0: all as many.
+    /// Increase in the number of examples from one node id to the next. With 0, all nodes have the same
+    /// number.
     pub sizes: u64,
-    /// Local steps a round.
+    /// Local steps per round.
     pub steps: u64,
-    /// Compression: the vector that neighbours decode.
+    /// The compressor, as a function from a vector to its decoded value.
     pub compress: fn(&[f64]) -> Vec<f64>,
-    /// Longest training in milliseconds.
+    /// Maximum training time in milliseconds.
     pub training: usize,
     pub lowest_mass: f64,
-    /// Times the whole mass was compared with the published sum.
+    /// Number of times that the total mass was checked against the published total.
     pub counted: u64,
-    /// Times the tracked gradients were compared with what was put in.
+    /// Number of times that Σ y was checked against Σ g.
     pub tracked: u64,
-    /// Most rounds that each node turned out to have missed, see `Machine::missed`.
+    /// The largest number of missed rounds that each node has detected. See `Machine::missed`.
     pub missed: BTreeMap<u64, u64>,
     config: Config,
     stream: Stream,
     queue: BTreeMap<(u64, u64), Due>,
     order: u64,
     published: Option<(Membership, Mass)>,
-    /// Vectors that the driver mixes beside the model.
+    /// Number of auxiliary vectors, if the nodes run a custom algorithm.
     own: Option<usize>,
 }
 
@@ -115,12 +117,12 @@ impl Net {
         Self::sized(config, nodes, seed, 0)
     }
 
-    /// A network of nodes with unequal numbers of examples.
+    /// Creates a network whose nodes have unequal numbers of examples.
     pub fn sized(config: Config, nodes: u64, seed: u64, sizes: u64) -> Self {
         Self::made(config, nodes, seed, sizes, None)
     }
 
-    /// A network whose driver tracks gradients itself, as an algorithm that somebody has written for peers does.
+    /// Creates a network that runs gradient tracking as a custom algorithm.
     pub fn with_own_tracking(config: Config, nodes: u64, seed: u64) -> Self {
         Self::made(config, nodes, seed, 0, Some(1))
     }
@@ -164,7 +166,7 @@ impl Net {
         net
     }
 
-    /// Steps on `Σ (a/2)(x − c)²`: everybody's own quadratic.
+    /// Runs a node's local steps on its quadratic `Σ (a/2)(x − c)²`.
     fn train(&self, node: &Node) -> Done<f64> {
         let (a, c) = &self.tasks[&node.me().id];
         if let Some(request) = node.own_request() {
@@ -189,7 +191,7 @@ impl Net {
         request.answer(change, self.eta, self.steps, difference)
     }
 
-    /// Minimum of the weighted sum of the quadratics of those who are up.
+    /// Returns the minimiser of the weighted sum of the running nodes' quadratics.
     pub fn optimum(&self) -> Vec<f64> {
         let weight = |node: &Node| if self.config.weighted { self.examples(node.me()) as f64 } else { 1.0 };
         let up: Vec<_> = self.up().map(|node| (weight(node), &self.tasks[&node.me().id])).collect();
@@ -197,12 +199,12 @@ impl Net {
         (0..3).map(|k| up.iter().map(|(n, (a, c))| n * a[k] * c[k]).sum::<f64>() / total(k)).collect()
     }
 
-    /// Number of examples that a node trains on.
+    /// Returns a node's number of training examples.
     fn examples(&self, member: Member) -> u64 {
         if self.sizes == 0 { 7 } else { 1 + member.id * self.sizes }
     }
 
-    /// Largest distance of any model from `point`.
+    /// Returns the largest distance of any model from `point`.
     pub fn distance(&self, point: &[f64]) -> f64 {
         let off = |node: &Node| {
             node.model().unwrap().iter().zip(point).map(|(x, p)| (x - p).abs()).fold(0.0, f64::max)
@@ -227,12 +229,12 @@ impl Net {
         self.up().map(Node::round).min().unwrap_or(0)
     }
 
-    /// Another network for the same tasks.
+    /// Reseeds the network's faults and delays, keeping the same objectives.
     pub fn reseed(&mut self, seed: u64) {
         self.stream = Stream::new(seed, "network", &[]);
     }
 
-    /// Trains the first round again, with the settings as they are now.
+    /// Redoes the first round's training with the current settings.
     pub fn begin_again(&mut self) {
         let dones: BTreeMap<u64, Done<f64>> =
             self.peers.iter().map(|(id, peer)| (*id, self.train(&peer.node))).collect();
@@ -243,7 +245,7 @@ impl Net {
         }
     }
 
-    /// Gives node i a first change of `moved[i]` in the first coordinate, in place of its first training.
+    /// Sets the first coordinate of node i's first change to `moved[i]`.
     pub fn set_models(&mut self, moved: &[f64]) {
         for due in self.queue.values_mut() {
             if let Due::Trained { member, done, .. } = due {
@@ -269,7 +271,7 @@ impl Net {
         self.event(id, Event::Start);
     }
 
-    /// A model to copy, from somebody whom `id` can reach.
+    /// Returns the membership, round and model of a peer that `id` can reach.
     fn sponsor(&mut self, id: u64) -> Option<(Membership, (u64, Vec<f64>))> {
         let side = self.cut.contains(&id);
         let able = |node: &&Node| node.phase() != Phase::Leaving && self.cut.contains(&node.me().id) == side;
@@ -279,7 +281,7 @@ impl Net {
         Some((node.membership().clone(), (node.round(), node.model()?.to_vec())))
     }
 
-    /// A new peer, or one that crashed, as a new incarnation with a sponsor's model.
+    /// Adds a new or crashed peer as a new incarnation, with a sponsor's model.
     pub fn join(&mut self, id: u64) {
         let Some((mut membership, (round, model))) = self.sponsor(id) else { return };
         let mut member = membership.next(id);
@@ -291,7 +293,7 @@ impl Net {
         self.start(member, membership, round, model);
     }
 
-    /// A crashed peer with the state that it had stored, written and read as JSON.
+    /// Restarts a crashed peer from its stored state, after a round trip through JSON.
     pub fn resume(&mut self, id: u64) {
         let Some(peer) = self.peers.get(&id).filter(|peer| peer.down) else { return };
         let stored = serde_json::to_string(peer.node.state()).unwrap();
@@ -305,7 +307,7 @@ impl Net {
         }
     }
 
-    /// Tells one live peer that `id` is gone; the others hear of it from each other.
+    /// Tells the live peer `tell` that `id` is evicted. The other peers learn it by gossip.
     pub fn evict(&mut self, id: u64, tell: u64) {
         let Some(teller) = self.peers.get(&tell).filter(|peer| !peer.down && !peer.left) else { return };
         let mut membership = teller.node.membership().clone();
@@ -382,7 +384,7 @@ impl Net {
         self.cut.contains(&a) == self.cut.contains(&b)
     }
 
-    /// Handles what is due next.
+    /// Processes the next scheduled event.
     pub fn step(&mut self) {
         let ((at, _), due) = self.queue.pop_first().expect("gossip is always due");
         self.now = at;
@@ -436,7 +438,7 @@ impl Net {
         }
     }
 
-    /// Until everybody is in that round; false when a round takes longer than a second.
+    /// Runs until every node reaches `round`. Returns false if that takes more than a second per round.
     pub fn run_to_round(&mut self, round: u64) -> bool {
         let limit = self.now + 1_000 * (round - self.lowest_round().min(round));
         while self.lowest_round() < round && self.now < limit {
@@ -445,7 +447,7 @@ impl Net {
         self.lowest_round() >= round
     }
 
-    /// Shares between two nodes that only the link has.
+    /// Returns the mass that `from` has sent and `to` has not yet accepted.
     pub fn on_link(from: &Node, to: &Node) -> Mass {
         match from.under_way(to.me()) {
             Some(transfer) if !to.has_taken(from.me(), transfer.seq) => match transfer.content {
@@ -456,20 +458,20 @@ impl Net {
         }
     }
 
-    /// First coordinate of the numerator that only the link has.
+    /// Returns the first coordinate of the numerator that `from` has sent and `to` has not yet accepted.
     pub fn payload_on_link(from: &Node, to: &Node) -> f64 {
         let under_way = from.under_way(to.me()).filter(|transfer| !to.has_taken(from.me(), transfer.seq));
         under_way.map_or(0.0, |transfer| transfer.payload[0])
     }
 
-    /// Mass that those nodes hold and that is under way between them.
+    /// Returns the mass that `nodes` hold plus the mass in flight between them.
     pub fn physical(nodes: &[&Node]) -> Mass {
         let held: Mass = nodes.iter().map(|node| node.holding()).sum();
         let links = nodes.iter().flat_map(|from| nodes.iter().map(|to| Self::on_link(from, to)));
         held + links.sum()
     }
 
-    /// The members of `membership`, if each has a node that agrees on it.
+    /// Returns the nodes of `membership` if all of them agree on it.
     fn settled(&self, membership: &Membership) -> Option<Vec<&Node>> {
         let node = |member: Member| {
             let peer = self.peers.get(&member.id).filter(|peer| peer.node.me() == member)?;
@@ -478,8 +480,8 @@ impl Net {
         membership.live().into_iter().map(node).collect()
     }
 
-    /// The books of each node are right; and when all agree on who takes part, the mass that there is
-    /// equals the sum that was published when they began to agree.
+    /// Asserts that each node's account balances. When all nodes agree on the membership, also asserts that
+    /// the total mass equals the total published when they first agreed.
     fn check(&mut self) {
         for peer in self.peers.values() {
             assert!(peer.node.balanced(), "{:?}", peer.node.me());
@@ -506,8 +508,8 @@ impl Net {
         self.counted += 1;
     }
 
-    /// How far Σ y over nodes and links is from Σ g, and the size of both, where gradients are tracked; `None`
-    /// while one end of an exchange has moved and the other does not know it yet.
+    /// Returns the gap between Σ y (over nodes and links) and Σ g, and their magnitude. Returns `None` while
+    /// only one end of an exchange has been applied.
     pub fn tracked_gap(nodes: &[&Node]) -> Option<(f64, f64)> {
         let (mut off, mut size) = ([0.0; 3], 0.0);
         let mut count = |sign: f64, vector: &[f64]| {
@@ -533,12 +535,12 @@ impl Net {
         Some((off.iter().map(|off| off.abs()).sum(), size))
     }
 
-    /// The last published sum.
+    /// Returns the last published total mass.
     pub fn total(&self) -> f64 {
         self.published.as_ref().unwrap().1.value()
     }
 
-    /// Evicts all who are down or have left, until those who are up agree that only they take part.
+    /// Evicts all crashed and departed peers, and runs until the remaining nodes agree on the membership.
     pub fn agree(&mut self) {
         let limit = self.now + 60_000;
         loop {
@@ -556,7 +558,7 @@ impl Net {
         }
     }
 
-    /// A message of `body`'s kind, by hand.
+    /// Delivers a message directly to `to`, bypassing the network.
     pub fn inject(&mut self, from: Member, to: Member, body: Body<f64>) {
         self.event(to.id, Event::Received(Envelope { from, to, body }));
     }

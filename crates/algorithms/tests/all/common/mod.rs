@@ -1,5 +1,5 @@
-//! A federation without a network: an algorithm's two sides, means, and the four-client quadratic
-//! problem of the reference, in `f32` (with the real accumulators) or in `f64`.
+//! An in-memory federation for tests. It runs both sides of an algorithm on the reference's four-client
+//! quadratic problem, in `f32` (with the real accumulators) or in `f64`.
 #![allow(
     clippy::needless_range_loop,
     clippy::unwrap_used,
@@ -55,7 +55,7 @@ impl Problem {
         self.a[client].iter().map(row).collect()
     }
 
-    /// `½ (w − b)ᵀ A (w − b)`.
+    /// Returns the client's loss `½ (w − b)ᵀ A (w − b)`.
     pub fn loss<S: Scalar>(&self, client: usize, w: &[S]) -> f64 {
         let gradient: Vec<f64> = self.gradient(client, &wide(w));
         w.iter().zip(&self.b[client]).zip(gradient).map(|((w, b), g)| 0.5 * (w.wide() - b) * g).sum()
@@ -66,7 +66,7 @@ pub fn wide<S: Scalar>(w: &[S]) -> Vec<f64> {
     w.iter().map(|w| w.wide()).collect()
 }
 
-/// Largest difference of an element.
+/// Returns the largest absolute difference between corresponding elements.
 pub fn distance<A: Scalar, B: Scalar>(a: &[Vec<A>], b: &[Vec<B>]) -> f64 {
     assert_eq!(a.len(), b.len());
     let gaps = a.iter().flatten().zip(b.iter().flatten()).map(|(a, b)| (a.wide() - b.wide()).abs());
@@ -81,7 +81,7 @@ pub struct Sent<S> {
     lr: S,
 }
 
-/// A number type with its way to take means.
+/// A scalar type together with its way of averaging uploads.
 pub trait Mean: Scalar {
     fn means(algorithm: &dyn Algorithm<Self>, sent: &[Sent<Self>], d: usize) -> Vectors<Self>;
 }
@@ -124,18 +124,18 @@ pub struct Federation<S: Scalar> {
     pub algorithm: Box<dyn Algorithm<S>>,
     pub server: Vectors<S>,
     pub states: Vec<Vectors<S>>,
-    /// The server's vectors after the round that counted each client last.
+    /// For each client, the server vectors after the last round that aggregated its update.
     pub recalled: Vec<Option<Vectors<S>>>,
     pub clip: Option<f64>,
     pub compat: bool,
-    /// Local steps of each client.
+    /// Number of local steps for each client.
     pub steps: Vec<u32>,
     pub weight_decay: f64,
     pub lr: f64,
     pub lr_decay: f64,
-    /// Clients whose next state is forgotten in the next round: counted by the server only.
+    /// Clients that lose their new state in the next round, although the server aggregates their update.
     pub forgetful: Vec<usize>,
-    /// The server reads this part of every upload only: what a lossy way does to it.
+    /// Factor by which the server's copy of each upload is scaled, to simulate lossy compression.
     pub read: f64,
 }
 
@@ -162,7 +162,8 @@ impl<S: Mean> Federation<S> {
         }
     }
 
-    /// A plain setting, for limits: constant step size, five local steps, nothing but the loss.
+    /// Creates a federation for convergence tests: constant step size, five local steps, no clipping or
+    /// weight decay.
     pub fn plain(problem: &Problem, kind: &str, params: &serde_json::Value) -> Self {
         let new = Self::new(problem, kind, params);
         let steps = vec![5; new.steps.len()];
@@ -173,7 +174,7 @@ impl<S: Mean> Federation<S> {
         self.server[MODEL].as_ref().clone()
     }
 
-    /// The vectors that a client receives: those declared, and nothing else.
+    /// Returns the vectors that a client receives, limited to those that the algorithm declares.
     pub fn down(&self, client: usize) -> Vectors<S> {
         let names = [MODEL].into_iter().chain(self.algorithm.down().iter().copied());
         let now = names.map(|name| (name.to_owned(), self.server[name].clone()));
@@ -191,7 +192,7 @@ impl<S: Mean> Federation<S> {
         LocalRun { personal: personal.map(Arc::new), ..run }
     }
 
-    /// A client's local steps from some weights.
+    /// Runs a client's local steps, starting at `from`.
     pub fn walk(&self, client: usize, from: &Vector<S>, plan: &LocalPlan<S>, lr: f64) -> LocalRun<S> {
         let size = StepSize {
             lr: S::of(lr),
@@ -216,7 +217,7 @@ impl<S: Mean> Federation<S> {
         self.round_of(t, cohort, population, population)
     }
 
-    /// A round in which `population` clients are members, `before` were.
+    /// Runs a round with `population` members, where the previous round had `before`.
     pub fn round_of(&mut self, t: usize, cohort: &[usize], population: usize, before: usize) -> Vec<S> {
         let lr = self.lr * self.lr_decay.powi(t as i32);
         let mut sent = Vec::new();
@@ -259,7 +260,7 @@ impl<S: Mean> Federation<S> {
         self.w()
     }
 
-    /// A round of all clients, of whose models some parts are their own, as workers do it.
+    /// Runs a round of all clients with personal layers, handling those layers as a worker does.
     pub fn personal_round(&mut self, t: usize, own: &Own, parts: &mut [Vectors<S>]) {
         let lr = self.lr * self.lr_decay.powi(t as i32);
         let mut sent = Vec::new();
@@ -286,7 +287,7 @@ impl<S: Mean> Federation<S> {
         (0..rounds).map(|t| self.round(t, &schedule[t % schedule.len()])).collect()
     }
 
-    /// Largest gap between a mirrored server vector and the mean of the clients'.
+    /// Returns the largest difference between a mirrored server vector and the mean of the clients' vectors.
     pub fn imbalance(&self, population: usize) -> f64 {
         let mut largest = 0.0_f64;
         for name in self.algorithm.mirrored() {
@@ -299,7 +300,7 @@ impl<S: Mean> Federation<S> {
         largest
     }
 
-    /// `‖Σ_i ∇F_i(w)‖ / N`.
+    /// Returns the global gradient `Σ_i ∇F_i(w) / N`.
     pub fn global_gradient(&self) -> Vec<f64> {
         let clients = self.problem.sizes.len();
         let mut total = vec![0.0; self.problem.w0.len()];
