@@ -533,7 +533,7 @@ mod tests {
             narrow(3, 1.0, 5).encode(&folds(), &SHAPES, &values, &facts(3), None).unwrap_err().to_string()
         };
         let expected =
-            "`steps` has an element beyond `secure.range` = 1.0; 4.0 would do, or `secure.bits` = 64";
+            "`steps` has an element beyond `secure.range` = 1.0; raise it to 4.0, or set `secure.bits` = 64";
         assert_eq!(refusal(-2.5), expected);
         assert!(refusal(1e9).contains("at most 128 fits"));
     }

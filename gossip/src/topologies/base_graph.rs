@@ -6,9 +6,8 @@
 //! * `H(m)`, for m whose prime factors are at most k + 1, forms cliques along each digit of the node ids in a
 //!   mixed radix.
 //! * The simple base graph, for any n, splits the nodes into parts by the digits of n in base k + 1. It
-//!   averages
-//!   within each part, lets each larger part exchange with the smaller parts in turn, and averages within the
-//!   parts again.
+//!   averages within each part, lets each larger part exchange with the smaller parts in turn, and averages
+//!   within the parts again.
 //! * The base graph first factors out the largest divisor of n that suits `H`, unless that lengthens the
 //!   schedule.
 

@@ -82,7 +82,7 @@ fn what_is_needed_is_said() {
 fn too_few_and_wrong_keys_are_named() {
     let three = column(&[1.0, 2.0, 3.0]);
     let message = |combiner| combine(combiner, &three).unwrap_err().to_string();
-    assert!(message(Combiner::Krum { byzantine: 1 }).contains("at least 5 updates, there are 3"));
+    assert!(message(Combiner::Krum { byzantine: 1 }).contains("at least 5 updates, but got 3"));
     assert!(message(Combiner::Bulyan { byzantine: 1 }).contains("at least 7"));
     assert!(message(Combiner::TrimmedMean { trim: 0.5 }).contains("`trim`"));
     assert!(message(Combiner::NormBounded { bound: 0.0 }).contains("`bound`"));

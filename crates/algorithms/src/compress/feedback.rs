@@ -28,7 +28,7 @@ impl Feedback {
         let mut wanted = x.to_vec();
         if let Some(residual) = residual {
             if residual.len() != x.len() {
-                let detail = format!("the residual has {} elements, expected {}", residual.len(), x.len());
+                let detail = format!("the residual has length {}, expected {}", residual.len(), x.len());
                 return Err(CompressError::Bytes(detail));
             }
             crate::axpy(&mut wanted, 1.0, residual);

@@ -92,7 +92,7 @@ impl Packing {
         let residual = residual.filter(|_| given_back);
         if let Some(own) = own {
             if let Some(residual) = residual.filter(|residual| residual.len() != x.len()) {
-                let detail = format!("the residual has {} elements, expected {}", residual.len(), x.len());
+                let detail = format!("the residual has length {}, expected {}", residual.len(), x.len());
                 return Err(CompressError::Bytes(detail));
             }
             let residual = residual.map(|residual| own.gather(residual));
@@ -285,7 +285,7 @@ mod tests {
             let values = parts.unpack(&[&packed.words[..], &[5.0]].concat()).unwrap();
             assert_eq!(values, [&packed.decoded[..], &[5.0]].concat());
             let short = parts.pack(&some(3), Some(&[1.0]), 7).unwrap_err().to_string();
-            assert!(short.contains("a residual of 1 scalars for 98"), "{short}");
+            assert!(short.contains("the residual has length 1, expected 98"), "{short}");
             let nothing = packing(compressor).without(own(&["*"]));
             let packed = nothing.pack(&some(3), None, 7).unwrap();
             assert_eq!(packed.words.len(), nothing.wire()[0].1, "{compressor:?}");
@@ -330,7 +330,7 @@ mod tests {
         words.extend(packing.pack(&[5.0], None, 1).unwrap().words);
         let refused = |words: &[f32]| packing.unpack(words).unwrap_err().to_string();
         assert!(refused(&words[..words.len() - 1]).contains("`steps`: 0 words are left"));
-        assert!(refused(&[&words[..], &[0.0]].concat()).contains("too many"));
+        assert!(refused(&[&words[..], &[0.0]].concat()).contains("trailing words"));
         // Two scales and 98 bits leave two bytes of padding in the last word.
         let at = words.len() - 2;
         words[at] = f32::from_bits(words[at].to_bits() | 1 << 31);

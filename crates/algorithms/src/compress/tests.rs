@@ -145,7 +145,7 @@ fn bytes_of_others_are_refused() {
     let top = Compressor::TopK { ratio: 0.01 };
     let mut bytes = top.encode(&x, &[], 7).unwrap();
     bytes[0] = 9;
-    assert!(top.decode(&bytes, &[], D).unwrap_err().to_string().contains("no form"));
+    assert!(top.decode(&bytes, &[], D).unwrap_err().to_string().contains("unknown position encoding"));
     bytes[0] = 0;
     bytes[4] = 0xFF;
     assert!(top.decode(&bytes, &[], D).unwrap_err().to_string().contains("ascending"));

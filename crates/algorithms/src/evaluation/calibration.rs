@@ -13,10 +13,8 @@
 //!   `σ₁² = Σ_B (n_B/n)(4 Ū_B'M_B Ū_B − 3‖Ū_B‖⁴) − (Σ_B (n_B/n)‖Ū_B‖²)²`, with `M_B` the mean of `UU'` in
 //!   `B`.
 //! * Let `T⁺ = max(T, 0)`, `s = σ₁/√n` and `z` the normal quantiles. At level `1 − α`, the upper bound on
-//!   `ECE²`
-//!   is `T⁺ + z_{α/2} s`. The lower bound accounts for `ECE² ≥ 0`: it is `T⁺ − z_{α/2} s` if `T⁺ ≥ 2 z_{α/2}
-//!   s`,
-//!   `T⁺/2` if `T⁺ ≥ 2 z_α s`, and `max(0, T⁺ − z_α s)` otherwise.
+//!   `ECE²` is `T⁺ + z_{α/2} s`. The lower bound accounts for `ECE² ≥ 0`: it is `T⁺ − z_{α/2} s` if
+//!   `T⁺ ≥ 2 z_{α/2} s`, `T⁺/2` if `T⁺ ≥ 2 z_α s`, and `max(0, T⁺ − z_α s)` otherwise.
 //! * For a calibrated model, `T` is of order `1/(n √volume)` instead, and the interval includes 0 if
 //!   `T ≤ z_α s₀`. The paper gives the limit of `s₀`. This code uses the exact variance of `T` given the `Z`:
 //!   `s₀² = (1/n²) Σ_B 2/(n_B − 1)² Σ_{i≠j ∈ B} tr(S_i S_j)`, with `S_i = diag(Z_i) − Z_i Z_i'`.

@@ -2,12 +2,11 @@
 //! `parts/amended.rs`).
 //!
 //! * `form = "mean"` (default): the server averages the corrected models of the round's workers (Wang,
-//!   Marella
-//!   and Anderson, "FedADMM: A Federated Primal-Dual Algorithm Allowing Partial Participation", 2022). It can
-//!   oscillate when workers take turns. With one worker per round it diverges for small ρ.
+//!   Marella and Anderson, "FedADMM: A Federated Primal-Dual Algorithm Allowing Partial Participation",
+//!   2022). It can oscillate when workers take turns. With one worker per round it diverges for small ρ.
 //! * `form = "tracking"`: the server adds the mean *change* of the corrected models, `2 Δ̄` (Gong, Li and
-//!   Freris,
-//!   "FedADMM: A Robust Federated Deep Learning Framework with Adaptivity to System Heterogeneity", 2022).
+//!   Freris, "FedADMM: A Robust Federated Deep Learning Framework with Adaptivity to System Heterogeneity",
+//!   2022).
 //!
 //! Traffic: d down, d up. Client state: h_i = λ_i/ρ (d). Training recovers from a lost h_i, because no server
 //! state depends on it. Server state: w.

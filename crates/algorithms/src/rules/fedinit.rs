@@ -9,12 +9,10 @@
 //! handles lost state.
 //!
 //! * `server = "model"` (default): the server averages the local models, by adding the mean of `w_{i,0} − w`
-//!   to
-//!   the base algorithm's update. This matches the paper, and the official code for FedDyn, FedSpeed and
+//!   to the base algorithm's update. This matches the paper, and the official code for FedDyn, FedSpeed and
 //!   FedSMOO.
 //! * `server = "delta"`: the server applies only the base algorithm's update. This matches the official code
-//!   for
-//!   FedAvg and the other algorithms.
+//!   for FedAvg and the other algorithms.
 //!
 //! Traffic: as for the base algorithm, plus d up with `model`. Client state: that of the base algorithm, plus
 //! `w_i` (d), which is safe to lose. Server state: as for the base algorithm. With `beta = 0` it is exactly

@@ -2,15 +2,11 @@
 //! Interval, Less Communication Round, and Higher Generalization Accuracy", 2023).
 //!
 //! * `form = "code"` (default) follows the official code, which is FedDyn with SAM. The server adds the mean
-//!   of
-//!   the duals of *all* workers.
+//!   of the duals of *all* workers.
 //! * `form = "paper"` uses the unnormalised gradient `(1−α) g(w) + α g(w + ρ g(w))`, and the server averages
-//!   the
-//!   dual-corrected models of the *round's* workers. The author confirmed the difference (FL-Simulator, issue
-//!   6).
-//!   This form oscillates under partial participation: with two of four workers per round, it stays 1.2 away
-//!   from
-//!   an optimum that the `code` form reaches to within 5e-16.
+//!   the dual-corrected models of the *round's* workers. The author confirmed the difference (FL-Simulator,
+//!   issue 6). This form oscillates under partial participation: with two of four workers per round, it stays
+//!   1.2 away from an optimum that the `code` form reaches to within 5e-16.
 //!
 //! Traffic: d down, d up. Client state: h_i (d), which must survive restarts in the `code` form. Server
 //! state: w, H (2d), where the `paper` form leaves H at 0. Each step computes two gradients. With `rho = 0`,

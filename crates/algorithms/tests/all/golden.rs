@@ -173,7 +173,7 @@ fn bad_parameters_are_named() {
     assert!(message("fedprox", json!({"proxx": 1.0})).contains("proxx"));
     assert!(message("fedprox", json!({"prox": -1.0})).contains("prox"));
     assert!(message("feddyn", json!({"prox": 0.0})).contains("above 0"));
-    assert!(message("fedinit", json!({"base": "fedinit"})).contains("no wrapper"));
+    assert!(message("fedinit", json!({"base": "fedinit"})).contains("other than `fedinit`"));
     assert!(message("fedinit", json!({"base": "fedavgg"})).contains("`base`"));
     assert!(message("fedinit", json!({"base": "feddyn", "prox": -1.0})).contains("prox"));
     assert!(message("fedadam", json!({"tau": 0.0})).contains("tau"));
