@@ -7,7 +7,7 @@
 use super::{Passed, Relay, members::RoundMembers, sums::send_sum};
 use crate::{
     machine::{Decision, Event},
-    run::{Command, Delivery, RunHandle, Shared},
+    run::{Command, Contribution, Delivery, RunHandle, Shared},
 };
 use algorithms::{
     MODEL,
@@ -264,8 +264,9 @@ impl Region {
                 let _ = reply.send(self.offer(&worker, round));
             }
             Command::Deliver { upload, reply } => {
-                let decision = self.deliver(*upload).await;
-                let _ = reply.send(decision);
+                if let Contribution::Update(update) = *upload {
+                    let _ = reply.send(self.deliver(update).await);
+                }
             }
             Command::Refuse { event: Event::Rejected { worker, round, reason, detail }, reply } => {
                 if reason.settles() {

@@ -4,12 +4,14 @@
 //! durable is durable before the next action. The actor never computes: folding, committing and
 //! evaluating happen on blocking threads.
 //!
-//! Its data are parts that know nothing of each other: [`EventLog`], [`Uploads`], [`PendingMetrics`], [`RunDisplay`],
+//! Its data are parts that know nothing of each other: [`EventLog`], [`Aggregator`], [`PendingMetrics`], [`RunDisplay`],
 //! [`Background`], [`CommitLock`], [`Approvals`], [`Introductions`] and [`DueReset`]; [`SecureRound`] borrows some of them.
 //! The methods here and in `rounds` say in which order they are used.
 
 use super::{
-    Command, RunContext, RunHandle, Shared, agree,
+    Command, RunContext, RunHandle, Shared,
+    aggregator::Aggregator,
+    agree,
     approvals::Approvals,
     background::Background,
     commit_lock::CommitLock,
@@ -24,7 +26,6 @@ use super::{
     resume::{self, ResumeError},
     secure::SecureRound,
     together::OrdersTogether,
-    uploads::Uploads,
 };
 use crate::{
     access::{audit, audit::Note},
@@ -55,7 +56,7 @@ pub(crate) struct Actor {
     /// The run as its next write leaves it on disk.
     pub(super) record: RunRecord,
     pub(super) log: EventLog,
-    pub(super) uploads: Uploads,
+    pub(super) aggregator: Aggregator,
     pub(super) approvals: Approvals,
     introductions: Introductions,
     /// The last secure round whose members each worker was told since it connected.
@@ -78,15 +79,15 @@ impl Actor {
     pub(crate) fn new(
         parts: RunContext,
         record: RunRecord,
-        aggregator: Option<Arc<PrivateAggregator>>,
+        mechanism: Option<Arc<PrivateAggregator>>,
     ) -> Result<(Self, RunHandle), BeginError> {
-        let shared = Arc::new(Shared::new(&record, PrivacyRules::new(aggregator), &parts.config)?);
+        let shared = Arc::new(Shared::new(&record, PrivacyRules::new(mechanism), &parts.config)?);
         let machine = Machine::new(Rules::from(&record.spec), record.restored());
         let next_sequence = parts.store.next_sequence(&record.id)?;
         let (results, commands) = mpsc::channel(super::QUEUE);
         let actor = Self {
             log: EventLog::new(next_sequence, record.has_ended()),
-            uploads: Uploads::default(),
+            aggregator: Aggregator::new(&shared),
             approvals: Approvals::new(&record),
             introductions: Introductions::default(),
             told: BTreeMap::new(),
@@ -172,7 +173,6 @@ impl Actor {
                 let _ = reply.send(self.sign(signature, &signed).await);
             }
             Command::Introduced { worker, said } => self.introduced(&worker, &said).await,
-            Command::DeliverMasked { update, reply } => self.deliver_masked(*update, reply).await,
             Command::Unfit { worker, why } => {
                 self.display.note_unfit(&worker, why);
                 self.flush();
@@ -184,7 +184,6 @@ impl Actor {
             Command::OfferSum { workers, round, reply } => {
                 let _ = reply.send(self.machine.offer_sum(workers.iter().map(String::as_str), round));
             }
-            Command::DeliverSum { sum, reply } => self.deliver_sum(*sum, reply).await,
             Command::Begin { worker, model, reply } => self.begin(worker, *model, reply).await,
             Command::Refuse { event, reply } => {
                 let actions = self.decide(event);
@@ -450,8 +449,8 @@ impl Actor {
 
     /// The handler of the open round of a secure run.
     pub(super) fn secure_round(&mut self) -> SecureRound<'_> {
-        let Self { machine, parts, shared, record, uploads, display, told, .. } = self;
-        SecureRound { round: machine.round(), parts, shared, record, uploads, display, told }
+        let Self { machine, parts, shared, record, aggregator, display, told, .. } = self;
+        SecureRound { round: machine.round(), parts, shared, record, aggregator, display, told }
     }
 
     /// Goes on with the set that was being summed up when the coordinator stopped, before the machine starts.

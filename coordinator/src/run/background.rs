@@ -1,6 +1,6 @@
 //! Work of a run that goes on beside its task, on blocking threads. Results come back as commands.
 
-use super::{Command, Shared, commit::Job, metrics::Evaluated};
+use super::{Command, Shared, aggregator::Aggregator, commit::Job, metrics::Evaluated};
 use crate::{HostError, ModelHost, store::Store};
 use algorithms::{Vector, average::Average};
 use std::sync::Arc;
@@ -33,12 +33,13 @@ impl Background {
     }
 
     /// Commits a round; [`Command::Committed`] tells the result, unless the coordinator stops.
-    pub(super) fn commit(&mut self, round: u64, job: Job) {
+    pub(super) fn commit(&mut self, round: u64, job: Job, aggregator: Aggregator) {
         let results = self.results.clone();
         self.jobs.spawn(async move {
             // A panic in the job ends this task with a JoinError, which the run's loop reports.
-            let done =
-                tokio::task::spawn_blocking(move || job.run()).await.expect("the commit did not panic");
+            let done = tokio::task::spawn_blocking(move || job.run(aggregator))
+                .await
+                .expect("the commit did not panic");
             if let Some(done) = done {
                 let _ = results.send(Command::Committed(Box::new((round, done)))).await;
             }

@@ -1,6 +1,6 @@
 //! What waits while a round is being committed.
 
-use super::Delivery;
+use super::Contribution;
 use crate::machine::Decision;
 use tokio::sync::oneshot;
 
@@ -16,6 +16,6 @@ pub(super) struct CommitLock {
 
 #[derive(Debug)]
 pub(super) struct HeldUpload {
-    pub(super) upload: Delivery,
+    pub(super) upload: Contribution,
     pub(super) reply: oneshot::Sender<Decision>,
 }

@@ -1,8 +1,24 @@
-//! The parts of a coordinator that all runs and services share.
+//! The parts of a coordinator that all runs and services share, and the retry loops for a failing disk.
 
-use crate::{Clock, ModelHost, access::Access, fleet::Fleet, health::Health, store::Store};
-use std::sync::Arc;
+use super::{Shared, combine::FOLDER};
+use crate::{
+    Clock, ModelHost,
+    access::Access,
+    fleet::Fleet,
+    health::{Component, Health},
+    store::{Store, StoreError},
+};
+use algorithms::Vector;
+use proto::digest::Digest;
+use std::{fmt::Display, path::PathBuf, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
+
+/// The first delay before a failed store operation is retried. It doubles after each failure.
+pub(super) const RETRY_FIRST: Duration = Duration::from_millis(500);
+/// The longest delay between retries of a store operation.
+pub(super) const RETRY_MAX: Duration = Duration::from_secs(10);
+/// The fixed delay between attempts to write an update.
+const RETRY_WRITE: Duration = Duration::from_secs(1);
 
 /// Parts of the coordinator that every run's task shares with the services.
 #[derive(Clone)]
@@ -15,4 +31,68 @@ pub(crate) struct RunContext {
     pub(crate) clock: Clock,
     pub(crate) stop: CancellationToken,
     pub(crate) config: Arc<crate::Config>,
+}
+
+/// The handles that aggregation and commits need on a blocking thread.
+#[derive(Debug)]
+pub(crate) struct BlockingContext {
+    pub(super) shared: Arc<Shared>,
+    pub(super) store: Arc<Store>,
+    pub(super) health: Health,
+    pub(super) stop: CancellationToken,
+    /// The directory for spool files.
+    pub(super) spool_folder: PathBuf,
+}
+
+impl BlockingContext {
+    pub(super) fn new(parts: &RunContext, shared: &Arc<Shared>) -> Self {
+        Self {
+            shared: Arc::clone(shared),
+            store: Arc::clone(&parts.store),
+            health: parts.health.clone(),
+            stop: parts.stop.clone(),
+            spool_folder: parts.config.data_dir.join(FOLDER),
+        }
+    }
+
+    /// Retries a store operation with exponential backoff. Returns `None` if the coordinator shuts down first.
+    pub(super) fn retry<T>(&self, step: impl FnMut() -> Result<T, StoreError>) -> Option<T> {
+        self.retry_with("the store failed", RETRY_FIRST, RETRY_MAX, step)
+    }
+
+    /// Retries writing an update at a fixed interval. Returns `None` if the coordinator shuts down first.
+    pub(super) fn retry_write<T, E: Display>(&self, step: impl FnMut() -> Result<T, E>) -> Option<T> {
+        self.retry_with("an update cannot be kept", RETRY_WRITE, RETRY_WRITE, step)
+    }
+
+    /// Reads a stored vector into a pooled buffer. Returns `None` if the coordinator shuts down first.
+    pub(super) fn read_vector(&self, digest: Digest) -> Option<Vector> {
+        self.retry(|| self.store.blobs().get(digest, || self.shared.buffers.take(self.shared.length)))
+    }
+
+    fn retry_with<T, E: Display>(
+        &self,
+        problem: &str,
+        mut pause: Duration,
+        longest: Duration,
+        mut step: impl FnMut() -> Result<T, E>,
+    ) -> Option<T> {
+        loop {
+            match step() {
+                Ok(value) => {
+                    self.health.works(Component::Store);
+                    return Some(value);
+                }
+                Err(error) => {
+                    tracing::error!(run = self.shared.id, %error, "{problem}; trying again in {pause:?}");
+                    self.health.failed(Component::Store, &error.to_string());
+                }
+            }
+            std::thread::sleep(pause);
+            if self.stop.is_cancelled() {
+                return None;
+            }
+            pause = (pause * 2).min(longest);
+        }
+    }
 }

@@ -265,7 +265,7 @@ pub(crate) mod tests {
         bytemuck::pod_collect_to_vec(bytes)
     }
 
-    fn update(circle: &Circle, number: u8, federation: u8, integers: &[i64]) -> MaskedUpdate {
+    pub(crate) fn update(circle: &Circle, number: u8, federation: u8, integers: &[i64]) -> MaskedUpdate {
         let mut worker = participant(number, federation);
         worker.handle(Event::Members(Box::new(circle.clone())));
         let mut actions = worker.handle(Event::Trained { round: 0, task: [7; 32], secret: secret(number) });

@@ -2,6 +2,7 @@
 
 mod actor;
 pub(crate) mod aggregate;
+mod aggregator;
 mod agree;
 mod approvals;
 pub(crate) mod asynchronous;
@@ -29,9 +30,9 @@ mod rounds;
 mod secure;
 pub(crate) mod sums;
 mod together;
-mod uploads;
 
 pub(crate) use actor::Actor;
+pub(crate) use aggregator::Contribution;
 pub(crate) use context::RunContext;
 pub(crate) use eligible::{Unfit, check_relay, fits, trains};
 pub(crate) use private::payment;
@@ -49,7 +50,6 @@ use algorithms::{
     fold::{Fold, UploadFacts},
 };
 use buffers::Buffers;
-use masked::MaskedUpdate;
 use page::view::{BrokenTransfers, Cohort};
 use payload::{Payload, Receptacle};
 use private::PrivacyRules;
@@ -74,7 +74,6 @@ use std::{
     },
     time::Duration,
 };
-use sums::Sum;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 /// Commands that wait for one run's actor before senders have to.
@@ -90,13 +89,9 @@ pub(crate) enum Command {
     /// Question whether a worker may upload.
     Offer { worker: String, round: u64, reply: oneshot::Sender<Decision> },
     /// A vetted payload.
-    Deliver { upload: Box<Delivery>, reply: oneshot::Sender<Decision> },
+    Deliver { upload: Box<Contribution>, reply: oneshot::Sender<Decision> },
     /// Question whether a relay may send the sum of these workers' updates.
     OfferSum { workers: Vec<String>, round: u64, reply: oneshot::Sender<Decision> },
-    /// The sum of vetted updates.
-    DeliverSum { sum: Box<Sum>, reply: oneshot::Sender<Decision> },
-    /// A masked payload of the round's lengths.
-    DeliverMasked { update: Box<MaskedUpdate>, reply: oneshot::Sender<Decision> },
     /// Keys of a worker in a run with secure aggregation.
     Introduced { worker: String, said: Box<Introduction> },
     /// A worker's answer to the offer of the run.
@@ -323,11 +318,6 @@ impl Shared {
             // The newest line may still wait for its evaluation.
             told: record.round.saturating_sub(1).into(),
         })
-    }
-
-    /// Whether the run has no rounds.
-    fn is_asynchronous(&self) -> bool {
-        self.spec.asynchronous.is_some()
     }
 
     /// Whether it is known what the run trains.

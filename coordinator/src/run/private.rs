@@ -1,21 +1,14 @@
 //! Rules of private runs: what the log and the server's algorithm may know, what a release costs, and the noise that
 //! a commit adds to a sum. A run that promises nothing has the same rules, and they let everything through.
 
-use super::Delivery;
 use crate::{
-    private::{AggregationError, PrivacyState, PrivateAggregator, Secret, Sum, redact, redact_metrics},
+    machine::Facts,
+    private::{PrivateAggregator, redact, redact_metrics},
     store::{Payment, RunRecord},
 };
-use algorithms::{RoundFacts, Vectors};
-use privacy::{metrics::NoisyMetrics, rotation::Rotation};
-use proto::{
-    event::{Metrics, RunEvent},
-    spec::RunSpec,
-};
+use algorithms::RoundFacts;
+use proto::event::{Metrics, RunEvent};
 use std::sync::Arc;
-
-/// Fault of a record that was damaged.
-pub(super) const NO_STATE: &str = "the record of a private run lacks its privacy state";
 
 /// Rules by which a run keeps its promise of privacy, if it made one.
 #[derive(Debug, Clone)]
@@ -43,10 +36,8 @@ impl PrivacyRules {
     }
 
     /// Takes out of an update's facts what nobody paid for.
-    pub(super) fn redact_facts(&self, upload: &mut Delivery) {
-        if self.0.is_some() {
-            (upload.facts.train_loss, upload.facts.examples) = (None, 1);
-        }
+    pub(super) fn redact_facts(&self, facts: Facts) -> Facts {
+        if self.0.is_some() { Facts { train_loss: None, examples: 1, ..facts } } else { facts }
     }
 
     /// The event as the log may have it, if it may.
@@ -92,53 +83,5 @@ pub(super) fn forget_secrets(record: &mut RunRecord) {
     record.opening = None;
     if let Some(state) = &mut record.privacy {
         state.stream = None;
-    }
-}
-
-/// A sum and the noise that a commit adds to release it.
-#[derive(Debug)]
-pub(crate) struct Noise {
-    aggregator: Arc<PrivateAggregator>,
-    /// `None`: there was no update in the round.
-    sum: Option<Sum>,
-    /// `None`: the noise comes with the updates, under this public rotation.
-    secret: Option<Secret>,
-    rotation: Rotation,
-    round: u64,
-    lr: f32,
-}
-
-impl Noise {
-    /// The noise of a round that was opened with `secret`.
-    ///
-    /// # Panics
-    /// If there is no secret, and the noise does not come with the updates.
-    pub(super) fn new(
-        aggregator: &Arc<PrivateAggregator>,
-        sum: Option<Sum>,
-        secret: Option<Secret>,
-        spec: &RunSpec,
-        round: u64,
-    ) -> Self {
-        assert!(aggregator.has_shares() || secret.is_some(), "a round with noise was opened with its secret");
-        let aggregator = Arc::clone(aggregator);
-        let rotation = spec.rotation(round);
-        Self { aggregator, sum, secret, rotation, round, lr: spec.lr(round) }
-    }
-
-    /// The means of the folds and the metrics of the round, with noise; moves the run's privacy state. A function
-    /// of what was stored with the opening: whoever tries again gets the same bits.
-    pub(super) fn means(self, record: &mut RunRecord) -> Result<(Vectors, Option<NoisyMetrics>), String> {
-        let state = record.privacy.as_mut().ok_or(NO_STATE)?;
-        self.release(state).map_err(|error| error.to_string())
-    }
-
-    fn release(self, state: &mut PrivacyState) -> Result<(Vectors, Option<NoisyMetrics>), AggregationError> {
-        let sum = self.sum.map_or_else(|| self.aggregator.sum(state), Ok)?;
-        let Some(secret) = &self.secret else {
-            return Ok((self.aggregator.release_shares(&sum, self.lr, self.rotation)?, None));
-        };
-        let metrics = self.aggregator.release_metrics(&sum, self.round, secret)?;
-        Ok((self.aggregator.release(state, sum, self.round, self.lr, secret)?, metrics))
     }
 }

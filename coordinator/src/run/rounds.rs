@@ -2,35 +2,33 @@
 //! beside the next round, the record on disk, client states that begin anew, and the end of the run.
 
 use super::{
-    Delivery, RunContext, Successor,
+    RunContext, Successor,
     actor::Actor,
+    aggregator::{AddOutcome, Aggregator, Contribution},
     approvals::can_sign,
-    asynchronous::{Batch, asynchrony, put_update},
-    commit::{Done, Job, RETRY_FIRST, RETRY_MAX, Refused},
+    asynchronous::asynchrony,
+    commit::{Done, Job, Refused},
     commit_lock::HeldUpload,
+    context::{BlockingContext, RETRY_FIRST, RETRY_MAX},
     decision_in,
     ending::Ending,
-    masked::MaskedUpdate,
-    private::{Noise, forget_secrets},
+    private::forget_secrets,
     recovery::{self, Announced},
     reset::is_quiet,
     resume::ResumeError,
     secure::SealedSet,
-    sums::Sum,
-    uploads::{Update, Uploads},
 };
 use crate::{
     Clock,
     access::{audit, audit::Note},
     closing::{Effort, round_metrics},
     health::Component,
-    machine::{Action, Command, Decision, End, Event, Kept, MASKED, Phase, Refusal},
+    machine::{Action, Command, Decision, End, Event, Phase, Refusal},
     store::{Replaced, RunRecord, Stored, StoredEvent},
     view,
 };
 use algorithms::{RoundFacts, evaluation::is_due};
 use proto::{
-    digest::Digest,
     event::{Metrics, RunEvent},
     spec::RunSpec,
     v1::{self, RejectReason, RunSummary, coordinator_message::Body},
@@ -42,94 +40,72 @@ use std::{
 use tokio::sync::oneshot;
 
 impl Actor {
-    pub(super) async fn deliver(&mut self, mut upload: Delivery, reply: oneshot::Sender<Decision>) {
-        if self.shared.is_asynchronous() {
-            return self.deliver_to_buffer(upload, reply).await;
-        }
-        let loss = upload.facts.train_loss;
-        self.shared.privacy.redact_facts(&mut upload);
-        let Delivery { worker, round, facts, fold_facts, payload } = upload;
-        // Asked before folding: the verdict below is final, so the fold comes first.
-        let mut event = Event::Update { worker: worker.clone(), round, facts };
-        if self.machine.offer(&worker, round) == Decision::Accept {
-            let draws = self.machine.draws(&worker);
-            let update = Update { worker: worker.clone(), payload, facts: fold_facts, draws, loss };
-            let state = self.record.privacy.as_ref();
-            match self.uploads.add(update, &self.shared, &self.parts, state).await {
-                Ok(None) => {}
-                Ok(Some(Refusal { reason, detail })) => {
-                    event = Event::Rejected { worker, round, reason, detail };
-                }
-                Err(reason) => return self.handle(Event::Failed { reason }).await,
-            }
-        } else {
-            payload.give_to(&self.shared.buffers);
-        }
-        self.answer(event, reply).await;
-    }
-
-    /// Makes an update of a run without rounds durable, and tells the machine.
-    async fn deliver_to_buffer(&mut self, upload: Delivery, reply: oneshot::Sender<Decision>) {
+    /// Aggregates an upload if the state machine accepts it, and replies with the machine's decision.
+    pub(super) async fn deliver(&mut self, upload: Contribution, reply: oneshot::Sender<Decision>) {
         if self.machine.holds_back() {
             return self.commit_lock.held.push(HeldUpload { upload, reply });
         }
-        let Delivery { worker, round, facts, fold_facts, payload } = upload;
-        let digest = if self.machine.offer(&worker, round) == Decision::Accept {
-            match put_update(&self.shared, &self.parts, payload).await {
-                Ok(Some(digest)) => digest,
-                // The coordinator stops, and the worker offers the update to the next one.
-                Ok(None) => return,
-                Err(reason) => return self.handle(Event::Failed { reason }).await,
+        // The machine's decision on the event is final, so the upload must be aggregated before the event is sent.
+        let mut event = self.aggregator.event_for(&upload, &self.shared);
+        match (self.aggregate_if_wanted(upload).await, &mut event) {
+            (Err(reason), _) => return self.handle(Event::Failed { reason }).await,
+            (Ok(Some(AddOutcome::Dropped)), _) => return,
+            (Ok(Some(AddOutcome::Stored(digest))), Event::Stored { kept, .. }) => {
+                self.parts.fleet.keep_also(&self.shared.id, digest);
+                kept.digest = digest;
             }
-        } else {
-            payload.give_to(&self.shared.buffers);
-            Digest([0; 32])
-        };
-        let kept = Kept { digest, steps: fold_facts.steps, lr: fold_facts.lr };
-        let actions = self.decide(Event::Stored { worker, round, facts, kept });
-        let decision = decision_in(&actions);
-        self.act(actions).await;
-        // Said when it is durable.
-        let _ = reply.send(decision);
-    }
-
-    /// Adds a sum to those of the round, if every update in it is wanted.
-    pub(super) async fn deliver_sum(&mut self, sum: Sum, reply: oneshot::Sender<Decision>) {
-        let Sum { round, updates, facts, elements } = sum;
-        let decision = self.machine.offer_sum(updates.iter().map(|update| update.worker.as_str()), round);
-        if decision == Decision::Accept
-            && let Err(reason) = self.uploads.merge(elements, facts, &self.shared).await
-        {
-            return self.handle(Event::Failed { reason }).await;
-        }
-        self.answer(Event::Summed { round, updates }, reply).await;
-    }
-
-    /// Adds a masked update to the round's sum, if it is wanted.
-    pub(super) async fn deliver_masked(&mut self, update: MaskedUpdate, reply: oneshot::Sender<Decision>) {
-        let worker = update.worker.clone();
-        let round = update.round;
-        let mut event = Event::Update { worker: worker.clone(), round, facts: MASKED };
-        if self.machine.offer(&worker, round) == Decision::Accept {
-            // The circle by whose lengths the update was received.
-            let Some(circle) = self.shared.circle.of(round) else { return };
-            match self.uploads.add_masked(update, circle).await {
-                Ok(None) => {}
-                Ok(Some(detail)) => {
-                    self.display.note_unfit(&worker, Some(detail.clone()));
-                    event = Event::Rejected { worker, round, reason: RejectReason::Masks, detail };
+            (
+                Ok(Some(AddOutcome::Rejected(Refusal { reason, detail }))),
+                Event::Update { worker, round, .. },
+            ) => {
+                if reason == RejectReason::Masks {
+                    self.display.note_unfit(worker, Some(detail.clone()));
                 }
-                Err(reason) => return self.handle(Event::Failed { reason }).await,
+                event = Event::Rejected { worker: worker.clone(), round: *round, reason, detail };
             }
+            (Ok(_), _) => {}
         }
-        self.answer(event, reply).await;
+        // A worker discards a buffered update on the reply, so the record that lists the update is written first.
+        let persists_first = matches!(event, Event::Stored { .. });
+        let actions = self.decide(event);
+        let decision = decision_in(&actions);
+        if persists_first {
+            self.act(actions).await;
+            let _ = reply.send(decision);
+        } else {
+            let _ = reply.send(decision);
+            self.act(actions).await;
+        }
     }
 
-    /// Gives the machine's verdict on an update, before anything else follows from it.
-    async fn answer(&mut self, event: Event, reply: oneshot::Sender<Decision>) {
-        let actions = self.decide(event);
-        let _ = reply.send(decision_in(&actions));
-        self.act(actions).await;
+    /// Adds an upload to the aggregator on a blocking thread. Returns `None` if the state machine would not accept it.
+    async fn aggregate_if_wanted(&mut self, upload: Contribution) -> Result<Option<AddOutcome>, String> {
+        let machine = &self.machine;
+        let (decision, draws) = match &upload {
+            Contribution::Update(update) => {
+                (machine.offer(&update.worker, update.round), machine.draws(&update.worker))
+            }
+            Contribution::RelaySum(sum) => {
+                (machine.offer_sum(sum.updates.iter().map(|update| update.worker.as_str()), sum.round), 1)
+            }
+            Contribution::Masked(update) => (machine.offer(&update.worker, update.round), 1),
+        };
+        if decision != Decision::Accept {
+            if let Contribution::Update(update) = upload {
+                update.payload.give_to(&self.shared.buffers);
+            }
+            return Ok(None);
+        }
+        let mut aggregator = self.aggregator.take(&self.shared);
+        let context = BlockingContext::new(&self.parts, &self.shared);
+        let privacy = self.record.privacy.clone();
+        let added = tokio::task::spawn_blocking(move || {
+            aggregator.add(upload, draws, privacy.as_ref(), &context).map(|outcome| (aggregator, outcome))
+        });
+        let (aggregator, outcome) =
+            added.await.map_err(|error| format!("cannot aggregate an update: {error}"))??;
+        self.aggregator = aggregator;
+        Ok(Some(outcome))
     }
 
     /// Makes the set of a secure round's updates durable; gives what follows.
@@ -156,8 +132,7 @@ impl Actor {
         else {
             return;
         };
-        // Without rounds, what is on its way is for the next version.
-        if !self.shared.is_asynchronous() {
+        if !self.aggregator.accepts_stale_updates() {
             self.shared.drop_parked();
         }
         // Later events are written while the commit is under way: the log must not get ahead of these.
@@ -165,13 +140,10 @@ impl Actor {
         let record = self.record_to_close();
         let privacy = &self.shared.privacy;
         let spec = &self.shared.spec;
-        let Uploads { accumulators, spool, sum, means, train_loss, .. } = std::mem::take(&mut self.uploads);
-        let secret = self.machine.secret().cloned();
-        let is_void = spec.secure.is_some() && counted.is_empty();
-        // Such a round has no sum, and perhaps was never opened with a secret.
-        let summing = privacy.summing().filter(|_| !is_void);
-        let noise = summing.map(|aggregator| Noise::new(aggregator, sum, secret, spec, round));
         let async_state = self.machine.async_state();
+        let mut aggregator = self.aggregator.take(&self.shared);
+        aggregator.prepare(self.machine.secret(), async_state, &self.record);
+        let is_void = aggregator.is_void(&counted);
         let (bytes_down, bytes_up) = self.shared.take_bytes();
         let seconds = self.parts.clock.now().saturating_sub(opened_at) as f64 / 1_000.0;
         let effort = Effort { seconds, rejected, bytes_down, bytes_up };
@@ -180,26 +152,14 @@ impl Actor {
                 .map(|async_state| asynchrony(&async_state.buffer, async_state.tasks.len(), seconds)),
             ..round_metrics(round, self.record.vectors[algorithms::MODEL], &counted, effort)
         };
-        if spec.secure.is_some() {
-            metrics.train_loss = train_loss;
-        }
         privacy.redact_metrics(&mut metrics);
         let facts = RoundFacts { included: counted.len(), population, population_before };
         let job = Job {
-            shared: Arc::clone(&self.shared),
-            store: Arc::clone(&self.parts.store),
-            health: self.parts.health.clone(),
-            stop: self.parts.stop.clone(),
-            algorithm: Arc::clone(&self.shared.algorithm),
+            context: BlockingContext::new(&self.parts, &self.shared),
             server_step: self.parts.host.server_step(spec),
-            accumulators,
-            unmasked: means,
-            spool,
-            batch: Batch::of(spec, async_state, &self.record),
             facts: privacy.round_facts(facts),
             population,
             counted,
-            noise,
             payment: privacy.payment(&spec.data.name, round, is_void && !self.record.may_be_opened()),
             record,
             events: self.log.take_unwritten(),
@@ -207,7 +167,7 @@ impl Actor {
         };
         self.commit_lock.is_taken = true;
         self.display.begin_commit(self.parts.clock.now());
-        self.background.commit(round, job);
+        self.background.commit(round, job, aggregator);
     }
 
     /// The record that a commit starts from: the last one, with what the machine knows that will not be in the
@@ -221,7 +181,7 @@ impl Actor {
     /// Takes the result of a commit, and goes on with what waited for it.
     pub(super) async fn committed(&mut self, round: u64, done: Result<Done, Refused>) {
         self.commit_lock.is_taken = false;
-        let Done { record, metrics, model, averages, accumulators, last } = match done {
+        let Done { record, metrics, model, averages, aggregator, last } = match done {
             Ok(done) => done,
             Err(Refused { spent, reason, events }) => {
                 self.log.put_back(events);
@@ -245,10 +205,7 @@ impl Actor {
         let central = due && evaluation.central;
         let federated = due && evaluation.federated;
         self.metrics.insert(metrics, central, federated);
-        if self.shared.spec.secure.is_none() {
-            // Masked updates are added up elsewhere, and need their memory.
-            self.uploads.accumulators = accumulators;
-        }
+        self.aggregator.recycle(aggregator);
         if central {
             let host = Arc::clone(&self.parts.host);
             let shared = Arc::clone(&self.shared);
@@ -275,13 +232,13 @@ impl Actor {
 
     async fn deliver_held(&mut self) {
         for HeldUpload { upload, reply } in std::mem::take(&mut self.commit_lock.held) {
-            self.deliver_to_buffer(upload, reply).await;
+            self.deliver(upload, reply).await;
         }
     }
 
     /// Drops what was uploaded, and gives its memory, and files that no round needs, back to the system.
     pub(super) fn release(&mut self) {
-        self.uploads = Uploads::default();
+        self.aggregator = Aggregator::new(&self.shared);
         self.shared.drop_parked();
         self.shared.buffers.clear();
         self.background.remove_spare_files(Arc::clone(&self.parts.store));

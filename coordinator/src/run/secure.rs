@@ -5,11 +5,11 @@
 
 use super::{
     RunContext, Shared,
-    asynchronous::put_durably,
+    aggregator::{Aggregator, MaskedSum},
+    context::BlockingContext,
     display::RunDisplay,
     masked::{self, MaskedUploads, words_of},
     messages,
-    uploads::Uploads,
 };
 use crate::{
     machine::Event,
@@ -37,7 +37,7 @@ impl NewestCircle {
         circle.clone().filter(|circle| circle.terms().round == round)
     }
 
-    fn set(&self, circle: Arc<Circle>) {
+    pub(super) fn set(&self, circle: Arc<Circle>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(circle);
     }
 }
@@ -57,13 +57,21 @@ pub(super) struct SecureRound<'a> {
     pub(super) parts: &'a RunContext,
     pub(super) shared: &'a Arc<Shared>,
     pub(super) record: &'a RunRecord,
-    pub(super) uploads: &'a mut Uploads,
+    pub(super) aggregator: &'a mut Aggregator,
     pub(super) display: &'a mut RunDisplay,
     /// The last round whose members each worker was told since it connected.
     pub(super) told: &'a mut BTreeMap<String, u64>,
 }
 
 impl SecureRound<'_> {
+    /// Returns the round's masked updates. Call this only if [`Self::circle`] has returned a masking group.
+    fn uploads(&mut self) -> &mut MaskedUploads {
+        let Aggregator::Masked(sum) = self.aggregator else {
+            unreachable!("only a secure run has a masking group")
+        };
+        &mut sum.uploads
+    }
+
     /// The circle of the open round, which follows from what was durable before its first assignment.
     pub(super) fn circle(&self) -> Option<Arc<Circle>> {
         let members = &self.record.secure.as_ref()?.members;
@@ -114,20 +122,19 @@ impl SecureRound<'_> {
         let Some(circle) = self.circle() else {
             return Err(spoilt("it has no circle".to_owned(), None));
         };
-        if let Some(misfit) = self.uploads.masked.misfit(&circle) {
+        if let Some(misfit) = self.uploads().misfit(&circle) {
             if let Some(worker) = &misfit.worker {
                 self.display.note_unfit(worker, Some(misfit.reason.clone()));
             }
             // Any of them may be the one whose owner has to act.
-            let told =
-                misfit.worker.clone().map_or_else(|| self.uploads.masked.workers(&circle), |one| vec![one]);
+            let told = misfit.worker.clone().map_or_else(|| self.uploads().workers(&circle), |one| vec![one]);
             for worker in told {
                 let text = format!("run {}, round {round}: {}", self.shared.id, misfit.reason);
                 self.send(&worker, Body::Notice(v1::Notice { text }));
             }
             return Err(spoilt(misfit.reason, misfit.worker));
         }
-        let receipts = self.uploads.masked.receipts.clone();
+        let receipts = self.uploads().receipts.clone();
         let closing = match Closing::new(Circle::clone(&circle), receipts.clone()) {
             Ok(closing) => closing,
             Err(objection @ Objection::CutOff { .. }) => {
@@ -140,21 +147,28 @@ impl SecureRound<'_> {
         Ok(kept.map(|[sum, sealed]| SealedSet {
             state: ClosingState { sum, sealed, receipts },
             closing,
-            counted: self.uploads.masked.workers(&circle),
+            counted: self.uploads().workers(&circle),
         }))
     }
 
     /// Writes the masked sum and what is sealed behind it to the disk; `None` when the coordinator stops before.
     async fn keep_masked(&mut self) -> Result<Option<[Digest; 2]>, String> {
-        let run = &self.shared.id;
-        let parts = self.parts;
-        let masked = std::mem::take(&mut self.uploads.masked);
-        let sum = put_durably(run, parts, masked, |blobs, masked| blobs.put_bytes(masked.sum.as_ref()));
-        let Some((masked, sum)) = sum.await? else { return Ok(None) };
-        let sealed = put_durably(run, parts, masked, |blobs, masked| blobs.put_bytes(&masked.all_sealed()));
-        let Some((masked, sealed)) = sealed.await? else { return Ok(None) };
-        self.uploads.masked = masked;
-        Ok(Some([sum, sealed]))
+        let context = BlockingContext::new(self.parts, self.shared);
+        let fleet = Arc::clone(&self.parts.fleet);
+        let masked = std::mem::take(self.uploads());
+        let written = tokio::task::spawn_blocking(move || {
+            let put = |bytes: &[u8]| {
+                let digest = context.retry_write(|| context.store.blobs().put_bytes(bytes))?;
+                fleet.keep_also(&context.shared.id, digest);
+                Some(digest)
+            };
+            let digests = [put(masked.sum.as_ref())?, put(&masked.all_sealed())?];
+            Some((masked, digests))
+        });
+        let written = written.await.map_err(|error| format!("cannot store the masked sum: {error}"))?;
+        let Some((masked, digests)) = written else { return Ok(None) };
+        *self.uploads() = masked;
+        Ok(Some(digests))
     }
 
     /// Reads the set that was being summed up when the coordinator stopped; gives it with the workers that are in it.
@@ -183,7 +197,7 @@ impl SecureRound<'_> {
         let (closing, masked) =
             begun.map_err(|error| format!("the masked sum of round {round} cannot be read: {error}"))?;
         let counted = masked.workers(&circle);
-        self.uploads.masked = masked;
+        *self.uploads() = masked;
         Ok((closing, counted))
     }
 
@@ -191,14 +205,15 @@ impl SecureRound<'_> {
     pub(super) fn ask_vote(&mut self, worker: &str) {
         let Some(circle) = self.circle() else { return };
         self.remind(worker, &circle);
-        self.send(worker, Body::Close(proto::secure::close(&circle, &self.uploads.masked.salts())));
+        let salts = self.uploads().salts();
+        self.send(worker, Body::Close(proto::secure::close(&circle, &salts)));
     }
 
     /// Asks a worker for its shares, with the votes of others.
     pub(super) fn ask_shares(&mut self, worker: &str, helper: usize, votes: BTreeMap<usize, Signature>) {
         let Some(circle) = self.circle() else { return };
         self.remind(worker, &circle);
-        let masked = &self.uploads.masked;
+        let masked = self.uploads();
         let sealed = bundle(&circle, helper, &masked.parts(&circle));
         let opening = Opening { set: masked.set(), votes, sealed };
         for piece in proto::secure::pieces(proto::secure::open(&circle, &opening)) {
@@ -218,17 +233,17 @@ impl SecureRound<'_> {
         let Some(circle) = self.circle() else {
             return Event::Unmasked { round, fault: Some("it has no circle".to_owned()) };
         };
-        let masked = std::mem::take(&mut self.uploads.masked);
+        let masked = std::mem::take(self.uploads());
         let shared = Arc::clone(self.shared);
         let state = self.record.privacy.clone();
         let unmasked = tokio::task::spawn_blocking(move || {
             let MaskedUploads { mut sum, receipts, .. } = masked;
             masked::unmask(&mut sum, &masks);
-            Uploads::unmasked(&shared, state.as_ref(), sum, receipts.len(), &circle)
+            MaskedSum::from_unmasked(&shared, state.as_ref(), sum, receipts.len(), &circle)
         });
         let fault = match unmasked.await {
-            Ok(Ok(uploads)) => {
-                *self.uploads = uploads;
+            Ok(Ok(sum)) => {
+                *self.aggregator = Aggregator::Masked(sum);
                 None
             }
             Ok(Err(fault)) => Some(fault),

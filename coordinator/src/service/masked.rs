@@ -4,7 +4,7 @@ use super::upload::{Received, Replies, receive, refuse};
 use crate::{
     machine::{Decision, Refusal},
     run::{
-        Arrived, Command, RunHandle,
+        Arrived, Command, Contribution, RunHandle,
         aggregate::Survey,
         masked::{MaskedUpdate, words_of},
         payload::Receptacle,
@@ -48,8 +48,8 @@ pub(super) async fn take(
         Received::Decided(decision) => return Some(decision),
         Received::Whole(Arrived { payload, slot, .. }) => (payload.into_values().ok()?, slot),
     };
-    let update = Box::new(MaskedUpdate { worker, round, payload });
-    let decision = run.ask(|reply| Command::DeliverMasked { update, reply }).await;
+    let upload = Box::new(Contribution::Masked(MaskedUpdate { worker, round, payload }));
+    let decision = run.ask(|reply| Command::Deliver { upload, reply }).await;
     drop(slot);
     decision
 }

@@ -4,7 +4,7 @@ use super::upload::{Received, Replies, receive};
 use crate::{
     machine::{Counted, Decision, Facts, Refusal},
     run::{
-        Arrived, Command, RunHandle,
+        Arrived, Command, Contribution, RunHandle,
         aggregate::Survey,
         payload::Receptacle,
         sums::{Sum, WORDS, adds_up},
@@ -64,8 +64,8 @@ pub(super) async fn take(
             Some(Decision::reject(RejectReason::Range, detail))
         }
         (None, elements) => {
-            let sum = Box::new(Sum { round, updates, facts, elements });
-            run.ask(|reply| Command::DeliverSum { sum, reply }).await
+            let upload = Box::new(Contribution::RelaySum(Sum { round, updates, facts, elements }));
+            run.ask(|reply| Command::Deliver { upload, reply }).await
         }
     };
     drop(slot);

@@ -6,7 +6,7 @@ use crate::{
     access::speaks_for,
     machine::{Decision, Event, Facts, Refusal},
     run::{
-        Arrived, Command, Delivery, Incoming, RunHandle,
+        Arrived, Command, Contribution, Delivery, Incoming, RunHandle,
         aggregate::{Form, vet_header, vet_values},
         payload::Payload,
     },
@@ -302,7 +302,7 @@ async fn deliver(
     };
     let worker = header.worker.clone();
     let round = header.round;
-    let upload = Box::new(Delivery { worker, round, facts, fold_facts, payload });
+    let upload = Box::new(Contribution::Update(Delivery { worker, round, facts, fold_facts, payload }));
     let decision = run.ask(|reply| Command::Deliver { upload, reply }).await;
     // The payload was kept until it was folded: only now may the next one come.
     drop(slot);

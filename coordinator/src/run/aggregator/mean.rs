@@ -1,0 +1,74 @@
+//! Mean aggregation: each update is added to fixed-point sums on arrival, so the order of arrival does not matter.
+
+use super::{AddOutcome, Aggregate};
+use crate::run::{Delivery, Shared, aggregate::BLOCK, sums::Sum};
+use algorithms::{
+    Vectors,
+    fold::{Accumulator, accumulators_of, drain_into},
+};
+use rayon::prelude::*;
+use std::sync::Arc;
+
+/// One accumulator for each mean that the algorithm needs, allocated on first use.
+#[derive(Debug, Default)]
+pub(crate) struct RunningMean(Vec<Accumulator>);
+
+impl RunningMean {
+    /// Returns the accumulators, allocating them if necessary.
+    pub(super) fn accumulators(&mut self, run: &Shared) -> &mut [Accumulator] {
+        if self.0.is_empty() {
+            self.0 = accumulators_of(run.folds.clone(), &run.upload);
+        }
+        &mut self.0
+    }
+
+    /// Adds an update once for each time that its worker was sampled.
+    pub(super) fn add(&mut self, update: Delivery, draws: usize, run: &Shared) -> Result<AddOutcome, String> {
+        let Delivery { payload, fold_facts, .. } = update;
+        let accumulators = self.accumulators(run);
+        for _ in 0..draws {
+            let added = payload.fold(run.spec.combiner, accumulators, &run.upload, &fold_facts);
+            added.map_err(|error| format!("cannot aggregate an update: {error}"))?;
+        }
+        payload.give_to(&run.buffers);
+        Ok(AddOutcome::Added)
+    }
+
+    /// Adds a relay's partial sum.
+    pub(super) fn merge(&mut self, sum: &Sum, run: &Shared) {
+        let mut rest = sum.elements.as_slice();
+        for accumulator in self.accumulators(run) {
+            let (elements, after) = rest.split_at(accumulator.length());
+            accumulator.merge(elements, &sum.facts);
+            rest = after;
+        }
+    }
+
+    /// Returns the sum if the algorithm can apply it in slices, and otherwise the means.
+    pub(super) fn finish(&mut self, run: &Shared) -> Option<Aggregate<'_>> {
+        if run.algorithm.is_elementwise() && self.0.len() == 1 {
+            self.0.first_mut().map(Aggregate::Sum)
+        } else {
+            self.drain(run).map(Aggregate::Means)
+        }
+    }
+
+    /// Computes the means and zeroes the accumulators. Returns `None` if an accumulator holds no update.
+    pub(super) fn drain(&mut self, run: &Shared) -> Option<Vectors> {
+        let mut means = Vectors::new();
+        for accumulator in &mut self.0 {
+            let name = accumulator.fold().into.to_owned();
+            let (sum, unit) = accumulator.drain()?;
+            let mut mean = run.buffers.take(sum.len());
+            mean.par_chunks_mut(BLOCK)
+                .zip(sum.par_chunks_mut(BLOCK))
+                .for_each(|(mean, sum)| drain_into(mean, sum, unit));
+            means.insert(name, Arc::new(mean));
+        }
+        if run.buffers.is_scarce() {
+            // Free the sums to make room for loading the model. The next round allocates them again.
+            self.0 = Vec::new();
+        }
+        Some(means)
+    }
+}

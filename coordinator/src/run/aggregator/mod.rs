@@ -1,0 +1,209 @@
+//! The aggregation mode of a run, and the updates that the open round has collected.
+//!
+//! [`Aggregator::new`] selects the mode. [`Aggregator::add`] takes each accepted upload, and [`Aggregator::finish`]
+//! produces the round's aggregate during the commit. Both compute and may wait for the disk, so they run on blocking
+//! threads. Each mode is implemented in its own file.
+
+mod buffered;
+mod masked;
+mod mean;
+mod private;
+mod robust;
+
+use super::{Delivery, Shared, context::BlockingContext, masked::MaskedUpdate, sums::Sum};
+use crate::{
+    machine::{AsyncState, Counted, Event, Kept, MASKED, Refusal},
+    private::{PrivacyState, Secret},
+    store::RunRecord,
+};
+use algorithms::{Vectors, fold::Accumulator};
+use buffered::UpdateBuffer;
+pub(super) use masked::MaskedSum;
+use mean::RunningMean;
+use private::PrivateSum;
+use proto::{digest::Digest, event::Metrics};
+use robust::SpooledUpdates;
+
+/// The updates of the open round, in the form that the run's aggregation mode needs.
+#[derive(Debug)]
+pub(crate) enum Aggregator {
+    /// A weighted mean, accumulated as updates arrive. This includes combiners that weigh each update separately, and
+    /// private runs with a local mechanism.
+    Mean(RunningMean),
+    /// A Byzantine-robust combiner that needs all updates at once, such as the median or Krum.
+    Robust(SpooledUpdates),
+    /// Asynchronous training with FedBuff or FedAsync.
+    Buffered(UpdateBuffer),
+    /// A sum of clipped updates with central or distributed differential privacy.
+    Private(PrivateSum),
+    /// Secure aggregation, with or without differential privacy.
+    Masked(MaskedSum),
+}
+
+/// A complete upload that is ready for aggregation.
+#[derive(Debug)]
+pub(crate) enum Contribution {
+    /// One worker's validated update.
+    Update(Delivery),
+    /// The sum of several workers' updates, computed by a relay.
+    RelaySum(Sum),
+    /// One worker's masked update.
+    Masked(MaskedUpdate),
+}
+
+/// The result of [`Aggregator::add`].
+#[derive(Debug, PartialEq)]
+pub(super) enum AddOutcome {
+    /// The contribution is part of the round.
+    Added,
+    /// The update is on disk under this digest.
+    Stored(Digest),
+    /// The update is invalid and was not added.
+    Rejected(Refusal),
+    /// The update was dropped, and the worker must get no reply so that it uploads again.
+    Dropped,
+}
+
+/// The result of [`Aggregator::finish`].
+#[derive(Debug)]
+pub(super) enum Aggregate<'a> {
+    /// The means to pass to the server step.
+    Means(Vectors),
+    /// The sum for an elementwise algorithm. The commit applies it in slices and never allocates the whole mean.
+    Sum(&'a mut Accumulator),
+    /// The sum of a secure round could not be recovered, so the model stays unchanged.
+    Void,
+}
+
+impl Aggregator {
+    /// Selects the aggregation mode of a run and returns an empty aggregator. Nothing is allocated yet.
+    pub(super) fn new(run: &Shared) -> Self {
+        if run.spec.secure.is_some() {
+            Self::Masked(MaskedSum::default())
+        } else if let Some(mechanism) = run.privacy.summing() {
+            Self::Private(PrivateSum::new(mechanism, None))
+        } else if let Some(spec) = run.spec.asynchronous {
+            Self::Buffered(UpdateBuffer::new(spec))
+        } else if let Some(combiner) = run.spec.spooled() {
+            Self::Robust(SpooledUpdates::new(combiner))
+        } else {
+            Self::Mean(RunningMean::default())
+        }
+    }
+
+    /// Returns this aggregator and leaves an empty one in its place.
+    pub(super) fn take(&mut self, run: &Shared) -> Self {
+        std::mem::replace(self, Self::new(run))
+    }
+
+    /// Returns the event that reports a contribution to the state machine. The digest in an [`Event::Stored`] is zero
+    /// until the caller fills it in from [`AddOutcome::Stored`].
+    pub(super) fn event_for(&self, contribution: &Contribution, run: &Shared) -> Event {
+        match contribution {
+            Contribution::Update(Delivery { worker, round, facts, fold_facts, .. }) => {
+                let (worker, round, facts) = (worker.clone(), *round, run.privacy.redact_facts(*facts));
+                if let Self::Buffered(_) = self {
+                    let kept = Kept { digest: Digest([0; 32]), steps: fold_facts.steps, lr: fold_facts.lr };
+                    Event::Stored { worker, round, facts, kept }
+                } else {
+                    Event::Update { worker, round, facts }
+                }
+            }
+            Contribution::RelaySum(sum) => Event::Summed { round: sum.round, updates: sum.updates.clone() },
+            Contribution::Masked(update) => {
+                Event::Update { worker: update.worker.clone(), round: update.round, facts: MASKED }
+            }
+        }
+    }
+
+    /// Adds a contribution that the state machine is ready to accept.
+    ///
+    /// `draws` is the number of times that the worker was sampled for this round. `privacy` is the privacy state of a
+    /// private run.
+    ///
+    /// # Errors
+    /// Returns the reason why the run must fail. The aggregator is unusable afterwards.
+    pub(super) fn add(
+        &mut self,
+        contribution: Contribution,
+        draws: usize,
+        privacy: Option<&PrivacyState>,
+        context: &BlockingContext,
+    ) -> Result<AddOutcome, String> {
+        let run = context.shared.as_ref();
+        match (self, contribution) {
+            (Self::Mean(mean), Contribution::Update(update)) => mean.add(update, draws, run),
+            (Self::Mean(mean), Contribution::RelaySum(sum)) => {
+                mean.merge(&sum, run);
+                Ok(AddOutcome::Added)
+            }
+            (Self::Robust(spool), Contribution::Update(update)) => spool.add(update, draws, context),
+            (Self::Buffered(_), Contribution::Update(update)) => UpdateBuffer::store(update, context),
+            (Self::Private(sum), Contribution::Update(update)) => sum.add(update, privacy, run),
+            (Self::Masked(sum), Contribution::Masked(update)) => Ok(sum.add(update, run)),
+            // The upload service rejects these combinations.
+            _ => Err("an upload does not match the run's aggregation mode".to_owned()),
+        }
+    }
+
+    /// Copies the inputs of [`Self::finish`] that the state machine holds: the round's noise secret, or the list of
+    /// buffered updates. `record` is the record before the commit, which still names the updates' base models.
+    pub(super) fn prepare(
+        &mut self,
+        secret: Option<&Secret>,
+        buffer: Option<&AsyncState>,
+        record: &RunRecord,
+    ) {
+        match self {
+            Self::Mean(_) | Self::Robust(_) => {}
+            Self::Buffered(updates) => updates.prepare(buffer, record),
+            Self::Private(sum) => sum.prepare(secret),
+            Self::Masked(sum) => sum.prepare(secret),
+        }
+    }
+
+    /// Computes the aggregate of a round that accepted the updates in `accepted`. Call [`Self::prepare`] first.
+    ///
+    /// A private run advances its privacy state in `record`. Private and secure runs write the training loss that they
+    /// may reveal into `metrics`. Returns `None` if the coordinator shuts down first, and an error message if the
+    /// updates have no valid aggregate.
+    pub(super) fn finish(
+        &mut self,
+        accepted: &[Counted],
+        record: &mut RunRecord,
+        metrics: &mut Metrics,
+        context: &BlockingContext,
+    ) -> Option<Result<Aggregate<'_>, String>> {
+        if self.is_void(accepted) {
+            return Some(Ok(Aggregate::Void));
+        }
+        let means = match self {
+            Self::Mean(mean) => return mean.finish(&context.shared).map(Ok),
+            Self::Robust(spool) => spool.finish(record, context)?,
+            Self::Buffered(updates) => updates.finish(record, context)?,
+            Self::Private(sum) => sum.finish(record, metrics),
+            Self::Masked(sum) => sum.finish(record, metrics),
+        };
+        Some(means.map(Aggregate::Means))
+    }
+
+    /// Returns whether this is a secure round that ends without a sum.
+    pub(super) fn is_void(&self, accepted: &[Counted]) -> bool {
+        matches!(self, Self::Masked(_)) && accepted.is_empty()
+    }
+
+    /// Returns whether an upload that is interrupted during one round is still useful in the next.
+    pub(super) fn accepts_stale_updates(&self) -> bool {
+        matches!(self, Self::Buffered(_))
+    }
+
+    /// Reuses the zeroed accumulators of a finished aggregator for the next round, if its mode has any.
+    pub(super) fn recycle(&mut self, finished: Self) {
+        if matches!(finished, Self::Mean(_) | Self::Buffered(_)) {
+            *self = finished;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
