@@ -1,8 +1,7 @@
-//! Closing a round: what becomes of the server's vectors, of the run's record and of the line of metrics.
+//! Closes a round: updates the server vectors and the run record, and builds the round's metrics.
 //!
-//! The coordinator calls [`close_round`] between reading its vectors and writing its record, `starling simulate`
-//! in its loop, and the fault schedules on their virtual disk: a defect in it shows in all three. It is a function
-//! of its arguments, so a round that is closed a second time after a crash gets the same bits.
+//! The coordinator, `starling simulate` and the fault-injection tests all call [`close_round`], so a defect
+//! in it shows in all three. It is deterministic, so closing a round again after a crash gives the same bits.
 
 use crate::{keep_centres, machine::Counted, store::RunRecord};
 use algorithms::{Algorithm, RoundFacts, Vectors};
@@ -10,27 +9,28 @@ use privacy::metrics::NoisyMetrics;
 use proto::{digest::Digest, event::Metrics};
 use std::collections::BTreeMap;
 
-/// A round whose updates have been made into means.
+/// The inputs for closing a round, apart from its aggregate.
 #[derive(Debug, Clone, Copy)]
 pub struct Closing<'a> {
     /// Algorithm of the run.
     pub algorithm: &'a dyn Algorithm,
     /// Number of the round, from 0.
     pub round: u64,
-    /// Facts that the server's rule may use; in a run with noise they do not tell who took part.
+    /// The round metadata that the algorithm may use. In a run with noise, it does not reveal who took part.
     pub facts: RoundFacts,
-    /// Number of workers that were ever in a draw, with this round's newcomers.
+    /// The number of workers that have ever been candidates for a cohort, including this round.
     pub population: usize,
-    /// Counted updates, in order of their workers' names.
+    /// The accepted updates, in worker name order.
     pub counted: &'a [Counted],
 }
 
-/// Applies the means of a round to the server's vectors and takes the round into the record.
+/// Applies a round's means to the server vectors, and advances the record to the next round.
 ///
-/// `name` gives the digests of the new vectors; whoever keeps them on a disk writes them there before it answers.
+/// `name` returns the digests of the new vectors. A caller with a disk must write the vectors in that
+/// callback.
 ///
 /// # Errors
-/// Fails if `name` does; the record is then the one before the round.
+/// Fails if `name` does. The record is then unchanged.
 pub fn close_round<E>(
     record: &mut RunRecord,
     server: &mut Vectors,
@@ -43,7 +43,7 @@ pub fn close_round<E>(
     close_moved(record, server, closing, name)
 }
 
-/// Does what is left of [`close_round`] once the means have been applied.
+/// Performs the rest of [`close_round`] for a caller that has already applied the means.
 pub(crate) fn close_moved<E>(
     record: &mut RunRecord,
     server: &mut Vectors,
@@ -65,8 +65,9 @@ pub(crate) fn close_moved<E>(
     Ok(())
 }
 
-/// Takes a secure round into the record whose updates could not be summed up: the server's vectors stay as they are, so
-/// that its newcomers are still to come into the means over all members. Before round 1 these are empty.
+/// Advances the record past a void secure round. The server vectors are unchanged, so workers that joined in
+/// this round are not yet part of the means over all members. In round 0 those means are still empty, so the
+/// population is updated anyway.
 pub(crate) fn close_void(record: &mut RunRecord, round: u64, population: usize) {
     (record.round, record.opening) = (round + 1, None);
     if round == 0 {
@@ -76,17 +77,17 @@ pub(crate) fn close_void(record: &mut RunRecord, round: u64, population: usize) 
     record.end_secure_round();
 }
 
-/// Digests of vectors, by name.
+/// Returns the digests of vectors, by name.
 pub fn digests(vectors: &Vectors) -> BTreeMap<String, Digest> {
     vectors.iter().map(|(name, vector)| (name.clone(), Digest::of_vector(vector))).collect()
 }
 
-/// Time and traffic of a round.
+/// The duration, rejections and traffic of a round.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Effort {
     /// Seconds from opening to commit.
     pub seconds: f64,
-    /// Updates rejected during the round.
+    /// The number of updates rejected during the round.
     pub rejected: usize,
     /// Payload bytes sent to workers.
     pub bytes_down: u64,
@@ -94,7 +95,7 @@ pub struct Effort {
     pub bytes_up: u64,
 }
 
-/// Makes the line of metrics of a round that was not evaluated yet; `model` is the digest of its model.
+/// Builds a round's metrics before evaluation. `model` is the digest of its model.
 pub fn round_metrics(round: u64, model: Digest, counted: &[Counted], effort: Effort) -> Metrics {
     let Effort { seconds, rejected, bytes_down, bytes_up } = effort;
     Metrics {
@@ -108,13 +109,13 @@ pub fn round_metrics(round: u64, model: Digest, counted: &[Counted], effort: Eff
     }
 }
 
-/// Writes into a line what a private run has paid for telling of its round.
+/// Writes a private run's noisy participant count and training loss into a round's metrics.
 pub fn tell_noisy_metrics(line: &mut Metrics, told: NoisyMetrics) {
     line.participants = told.participants as usize;
     line.train_loss = told.train_loss;
 }
 
-/// Mean over the updates that tell their loss, by examples; summed in the order given.
+/// Returns the example-weighted mean loss of the updates that report one, summed in the given order.
 fn train_loss(counted: &[Counted]) -> Option<f64> {
     let known = counted.iter().filter_map(|c| Some((c.facts.train_loss?, c.facts.examples as f64)));
     let (sum, weight) = known.fold((0.0, 0.0), |(sum, weight), (loss, n)| (sum + loss * n, weight + n));
@@ -133,7 +134,7 @@ mod tests {
         Counted { worker: worker.to_owned(), facts: Facts { examples, train_loss, seconds: 1.0 } }
     }
 
-    /// A record before round 3 and its vectors.
+    /// Returns a record before round 3, and its vectors.
     fn run() -> (RunRecord, Vectors) {
         let text = "name='r'\nrounds=9\n[model]\nkind='flat'\nparameters=2\n[data]\nname='d'\n\
                     [algorithm]\nkind='fedavg'\n[local]\nsteps=1\nlr=0.1\n";
@@ -144,7 +145,7 @@ mod tests {
         (record, server)
     }
 
-    /// Closes round 3 with means of one.
+    /// Closes round 3 with all means equal to 1.
     fn close<E>(
         record: &mut RunRecord,
         server: &mut Vectors,

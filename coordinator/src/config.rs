@@ -1,72 +1,75 @@
-//! Settings of the operator, with the reason for each default.
+//! The coordinator's configuration and its defaults.
 
 use serde::{Deserialize, Serialize};
 use std::{net::SocketAddr, path::PathBuf};
 
-/// The coordinator's own configuration.
+/// The coordinator's configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Folder that keeps runs, events and models.
+    /// The directory that stores runs, events and models. Default: `starling-data`.
     pub data_dir: PathBuf,
-    /// Large uploads of one run that are received at the same time. Two keep the network busy while one is folded.
-    /// Beside the first, uploads of large models are received into files.
+    /// How many large uploads one run receives at the same time. Two keep the network busy while one is
+    /// aggregated. For large models, uploads beyond the first are received into files. Default: 2.
     pub uploads_in_flight: usize,
-    /// Small uploads may share so many MiB per run, so that thousands of small models do not queue.
+    /// The memory in MiB that the small uploads of one run may share, so that thousands of small models do
+    /// not queue. Default: 16.
     pub upload_memory_mib: usize,
-    /// Workers that may be connected.
+    /// The maximum number of connected workers. Default: 10000.
     pub workers_max: usize,
-    /// Runs that may be active at the same time.
+    /// The maximum number of runs that are active at the same time. Default: 64.
     pub runs_max: usize,
-    /// Connections that may be open: two for each worker, and some for those that come and go.
+    /// The maximum number of open connections. Allow two per worker, plus some for operators and reconnecting
+    /// workers. Default: 20100.
     pub connections_max: usize,
-    /// Certificate authority; without it the coordinator serves plaintext, in which nobody can be told from anybody.
+    /// Enables mutual TLS with a certificate authority. Without this section, the coordinator serves
+    /// plaintext and cannot authenticate any caller.
     pub tls: Option<Tls>,
-    /// Status page; without it there is none.
+    /// Enables the dashboard and the Prometheus endpoint. Both are off without this section.
     pub page: Option<Page>,
-    /// Address where health (`grpc.health.v1`) is told in clear and to everybody who asks, besides `listen`: for
-    /// probes that have no certificate.
+    /// An additional address for health checks (`grpc.health.v1`) in plaintext and without authentication,
+    /// for probes that have no certificate. Off by default.
     pub health: Option<SocketAddr>,
 }
 
-/// The status page and what Prometheus reads, over HTTP; nothing can be changed there.
+/// The read-only dashboard and Prometheus endpoint, served over HTTP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Page {
-    /// Address that it is served on.
+    /// The address and port to listen on.
     pub listen: SocketAddr,
-    /// Serves the page with the certificate of `[tls]`, to operators and observers who show theirs. Without it
-    /// everybody who reaches the address may read.
+    /// Serves HTTPS with the certificate of `[tls]`, and admits only operators and observers with a client
+    /// certificate. Otherwise anyone who can reach the address can read the dashboard. Default: false.
     #[serde(default)]
     pub tls: bool,
-    /// Must be true to serve without encryption on an address that others can reach.
+    /// Allows unencrypted serving on an address other than loopback. Default: false.
     #[serde(default)]
     pub insecure: bool,
 }
 
-/// Why the page may not be served as configured.
+/// The reason why the dashboard's configuration is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
-    /// Missing certificate for `page.tls`.
+    /// `page.tls` is set, but there is no `[tls]` section.
     #[error("page.tls: there is no [tls] section whose certificate the page could show")]
     NoCertificate,
-    /// Address from which strangers could read the page.
+    /// The dashboard would be readable from other machines without authentication.
     #[error(
         "page.listen: {listen} can be reached from other machines, and whoever reaches it could read all that the \
          page tells. Set `page.tls = true`, listen on 127.0.0.1, or accept that with `page.insecure = true` on a \
          network that you trust"
     )]
     Exposed {
-        /// Address that others can reach.
+        /// The non-loopback address.
         listen: SocketAddr,
     },
 }
 
 impl Page {
-    /// Checks what the types cannot say.
+    /// Checks that the settings are consistent and safe.
     ///
     /// # Errors
-    /// Names the key, what is wrong and what to do.
+    /// The error names the key, the problem and the fix.
     pub fn check(&self, has_tls: bool) -> Result<(), PageError> {
         match (self.tls, has_tls) {
             (true, true) => Ok(()),
@@ -77,26 +80,28 @@ impl Page {
     }
 }
 
-/// The certificate authority, and what it issues.
+/// The certificate authority and the settings for the certificates that it issues.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
-    /// Key and certificate of the authority, as `starling ca init` wrote them.
+    /// The file with the authority's key and certificate, as written by `starling ca init`.
     pub authority: PathBuf,
-    /// Names and addresses by which workers and operators reach this coordinator.
+    /// The host names and IP addresses by which workers and operators reach this coordinator. Default:
+    /// `localhost`, `127.0.0.1` and `::1`.
     #[serde(default = "default_hosts")]
     pub hosts: Vec<String>,
-    /// Life of an issued certificate in seconds; each holder renews after two thirds of it. Thirty days:
-    /// a machine that was off for a week still has one.
+    /// The lifetime of an issued certificate in seconds. Certificates are renewed after two thirds of it.
+    /// Default: 2592000 (30 days), so that a machine that was off for a week still has a valid one.
     #[serde(default = "default_certificate_s")]
     pub certificate_s: u64,
-    /// Enrolments a minute that are looked at; what a token guesser would need many of.
+    /// The maximum number of enrolment attempts per minute, which slows down the guessing of tokens.
+    /// Default: 120.
     #[serde(default = "default_enrolments")]
     pub enrolments_per_minute: u32,
 }
 
 impl Tls {
-    /// Defaults with an authority's file.
+    /// Returns the default settings for this authority file.
     pub fn new(authority: PathBuf) -> Self {
         Self {
             authority,
@@ -134,15 +139,17 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Uploads of `bytes` each that one run may receive at the same time.
+    /// Returns how many uploads of `bytes` each one run may receive at the same time.
     pub fn upload_slots(&self, bytes: u64) -> usize {
         let fit = (self.upload_memory_mib as u64 * 1024 * 1024) / bytes.max(1);
         usize::try_from(fit).unwrap_or(usize::MAX).clamp(self.uploads_in_flight.max(1), 256)
     }
 
-    /// Those among them that are in memory: one, and more while they need little beside what small uploads may share.
+    /// Returns how many of those uploads are held in memory: one, plus as many as fit in a multiple of
+    /// `upload_memory_mib`.
     pub(crate) fn uploads_in_memory(&self, bytes: u64) -> usize {
-        /// Files cost processor time, so that it takes a few times as much memory for them to be worth it.
+        /// Spill files cost processor time, so they are used only beyond this multiple of
+        /// `upload_memory_mib`.
         const TIMES: u64 = 4;
         let beside = TIMES * self.upload_memory_mib as u64 * 1024 * 1024 / bytes.max(1);
         self.upload_slots(bytes).min(usize::try_from(beside).unwrap_or(usize::MAX).saturating_add(1))

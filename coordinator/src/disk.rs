@@ -1,4 +1,4 @@
-//! The disk under the data folder: how much is free, and when it works again after a run could not be stored.
+//! Monitors the free space of the data directory, and persists when each worker was last seen.
 
 use crate::{
     Clock,
@@ -10,18 +10,19 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// A full disk is looked at so often, and so often it is written down which workers are there.
+/// The interval at which a full disk is checked and changes to the connected workers are stored.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Workers that stay connected are written down so often.
+/// The interval at which the last-seen times of connected workers are refreshed.
 const REFRESH: Duration = Duration::from_mins(10);
 
-/// Bytes that are free where runs and models are kept; `None` if the system does not say.
+/// Returns the free bytes on the directory's file system, or `None` if they cannot be determined.
 pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
     let space = rustix::fs::statvfs(folder).ok()?;
     Some(space.f_bavail * space.f_frsize)
 }
 
-/// A run could not be stored: nothing tries that by itself, so the disk works again once it has more room.
+/// Marks the store as healthy again once more space is free. This is needed after a failed submission,
+/// because nothing retries it.
 pub(crate) async fn wait_for_room(store: Arc<Store>, health: Health, stop: CancellationToken) {
     let folder = store.folder().to_owned();
     let before = free_bytes(&folder);
@@ -37,7 +38,7 @@ pub(crate) async fn wait_for_room(store: Arc<Store>, health: Health, stop: Cance
     }
 }
 
-/// Keeps a list of workers on disk, and when each was last seen.
+/// Periodically stores when each worker was last seen.
 pub(crate) async fn remember_workers(fleet: Arc<Fleet>, store: Arc<Store>, stop: CancellationToken) {
     let mut known: BTreeSet<String> = BTreeSet::new();
     let mut refreshed = Instant::now();
@@ -49,7 +50,8 @@ pub(crate) async fn remember_workers(fleet: Arc<Fleet>, store: Arc<Store>, stop:
         };
         let there: BTreeSet<String> = fleet.connected().into_iter().collect();
         let mut seen = fleet.seen();
-        // Those who came or went; from time to time everybody who is there, or a crash would make them seem long gone.
+        // Store workers that connected or disconnected. Also refresh the connected ones now and then, or
+        // after a crash they would seem long gone.
         let all = refreshed.elapsed() >= REFRESH;
         let changed = |name: &String| known.contains(name) != there.contains(name);
         seen.retain(|name, _| is_last || changed(name) || (all && there.contains(name)));
@@ -63,7 +65,7 @@ pub(crate) async fn remember_workers(fleet: Arc<Fleet>, store: Arc<Store>, stop:
                     known = there;
                     refreshed = if all { Instant::now() } else { refreshed };
                 }
-                // Tried again after the next pause.
+                // The next iteration retries.
                 Err(error) => tracing::warn!(error, "the list of workers cannot be written"),
             }
         }

@@ -1,6 +1,6 @@
-//! Connected workers and all runs: the meeting point of sessions and run actors.
+//! The registry of workers and runs, through which worker sessions and run actors reach each other.
 //!
-//! Locks here are held for a lookup, never across an await.
+//! Locks in this module are held only for a lookup, never across an await.
 
 use crate::{
     Clock,
@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// Outgoing messages of one session.
+/// The queue of messages to send on one session.
 pub(crate) type Outbox = mpsc::Sender<Result<CoordinatorMessage, Status>>;
 
 /// A worker's live session.
@@ -41,18 +41,18 @@ pub(crate) struct Session {
     pub(crate) cancel: CancellationToken,
 }
 
-/// Data, models and features that a worker named in its first message.
+/// The datasets, models and capabilities that a worker announced in its first message.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Offers {
-    /// Names of its data sets.
+    /// Names of the worker's datasets.
     pub(crate) datasets: Vec<String>,
-    /// Models of its owner's.
+    /// Custom models that the site owner provides.
     pub(crate) models: Vec<v1::ModelOffer>,
-    /// Names of optional features that it has.
+    /// Names of the optional features that the worker supports.
     pub(crate) capabilities: Vec<String>,
-    /// Data sets of which it tells columns, classes and sums.
+    /// Datasets that need a schema, for which the worker reports columns, classes and sums.
     pub(crate) described: Vec<String>,
-    /// Data sets of which it tells as much if those of other workers need a schema.
+    /// Datasets that the worker can describe in the same way if another worker's copy needs a schema.
     pub(crate) describable: Vec<String>,
 }
 
@@ -67,12 +67,13 @@ struct Known {
     seen: LastSeen,
 }
 
-/// The end of a worker's last session.
+/// The time at which a worker's last session ended.
 #[derive(Debug, Clone, Copy)]
 enum LastSeen {
-    /// In an earlier process, in milliseconds since 1970; 0: not known.
+    /// The session ended before this process started. Unix time in milliseconds, or 0 if unknown.
     Earlier(u64),
-    /// In this one, in milliseconds since its start: it stays right when the system's clock is set.
+    /// The session ended in this process. Milliseconds since process start, so changes to the system clock do
+    /// not matter.
     Here(u64),
 }
 
@@ -82,7 +83,7 @@ impl Default for LastSeen {
     }
 }
 
-/// Workers and runs.
+/// All known workers and runs, and the stored vectors that each run needs.
 #[derive(Debug)]
 pub(crate) struct Fleet {
     store: Arc<Store>,
@@ -99,7 +100,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Fleet {
-    /// A fleet in which nobody is connected; `seen` are the workers of earlier processes.
+    /// Creates a fleet with no connected workers. `seen` holds the last-seen times from earlier processes.
     pub(crate) fn new(
         store: Arc<Store>,
         clock: Clock,
@@ -118,13 +119,13 @@ impl Fleet {
         }
     }
 
-    /// A number that no session has had.
+    /// Returns a unique session number.
     pub(crate) fn next_session(&self) -> u64 {
         self.sessions.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Registers a session, unless a live one has the name. One that was silent for half the allowed
-    /// time gives way: its peer was probably restarted.
+    /// Registers a session, unless a live session has the same worker name. A session that has been silent
+    /// for half the timeout is replaced, because its worker has probably restarted.
     pub(crate) fn enter(
         &self,
         worker: &str,
@@ -151,7 +152,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Removes a session; false when another one has taken its place.
+    /// Removes a session. Returns false if a newer session has already replaced it.
     pub(crate) fn leave(&self, worker: &str, number: u64) -> bool {
         let mut workers = lock(&self.workers);
         let Some(known) = workers.get_mut(worker) else { return false };
@@ -160,19 +161,19 @@ impl Fleet {
         true
     }
 
-    /// Notes a sign of life of a worker that came on another way than its session.
+    /// Records that a worker was active outside its session stream.
     pub(crate) fn heard(&self, worker: &str) {
         if let Some(session) = lock(&self.workers).get(worker).and_then(|known| known.session.as_ref()) {
             session.last_seen.store(self.clock.now(), Ordering::Relaxed);
         }
     }
 
-    /// Milliseconds since a session's worker was heard.
+    /// Returns the milliseconds since the session's worker was last active.
     pub(crate) fn silence_of(&self, session: &Session) -> u64 {
         self.clock.now().saturating_sub(session.last_seen.load(Ordering::Relaxed))
     }
 
-    /// Time at which each worker was last seen, in milliseconds since 1970.
+    /// Returns the time at which each worker was last seen, as Unix time in milliseconds.
     pub(crate) fn seen(&self) -> BTreeMap<String, u64> {
         let seen = |known: &Known| match (&known.session, known.seen) {
             (Some(session), _) => self.clock.unix_ms_of(session.last_seen.load(Ordering::Relaxed)),
@@ -182,13 +183,14 @@ impl Fleet {
         lock(&self.workers).iter().map(|(name, known)| (name.clone(), seen(known))).collect()
     }
 
-    /// Names of the workers that have a session.
+    /// Returns the names of the connected workers.
     pub(crate) fn connected(&self) -> Vec<String> {
         let workers = lock(&self.workers);
         workers.iter().filter(|(_, known)| known.session.is_some()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Tells every run that a worker came or went which the run can use, or could if the worker did not lack something.
+    /// Notifies the active runs that a worker connected or disconnected. A run for which the worker lacks a
+    /// capability receives the reason instead.
     pub(crate) async fn tell_runs(&self, worker: &str, session: &Session, joined: bool) {
         let runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
         for run in runs {
@@ -210,7 +212,7 @@ impl Fleet {
         }
     }
 
-    /// Connected workers that can train a run.
+    /// Returns the connected workers that can train a run.
     pub(crate) fn eligible(&self, run: &Shared) -> Vec<String> {
         lock(&self.workers)
             .iter()
@@ -221,7 +223,7 @@ impl Fleet {
             .collect()
     }
 
-    /// Connected workers that lack something which a run asks for, and what.
+    /// Returns the connected workers that miss one of a run's requirements, each with the reason.
     pub(crate) fn unfit(&self, run: &Shared) -> BTreeMap<String, String> {
         let lacks =
             |worker: &str, known: &Known| match run::fits(run, worker, &known.session.as_ref()?.offers) {
@@ -234,10 +236,10 @@ impl Fleet {
             .collect()
     }
 
-    /// Refuses a run if no connected worker that offers its model can train it.
+    /// Rejects a run if connected workers offer its model but none of them can train it.
     ///
     /// # Errors
-    /// Says what the run asks for that they do not do.
+    /// Names the requirement that the workers do not meet.
     pub(crate) fn check_model(&self, spec: &RunSpec) -> Result<(), SpecError> {
         let Some(model) = spec.external() else { return Ok(()) };
         let workers = lock(&self.workers);
@@ -246,10 +248,10 @@ impl Fleet {
         if can.iter().any(Result::is_ok) { Ok(()) } else { can.into_iter().next().unwrap_or(Ok(())) }
     }
 
-    /// Refuses a run if all connected workers that have its data are behind relays, through which it cannot go.
+    /// Rejects a run that cannot pass through a relay if every connected worker with its data is behind one.
     ///
     /// # Errors
-    /// Says why not.
+    /// Explains why the run cannot use the relay.
     pub(crate) fn check_relays(&self, spec: &RunSpec) -> Result<(), SpecError> {
         let workers = lock(&self.workers);
         let sessions = workers.values().filter_map(|known| known.session.as_ref());
@@ -258,14 +260,14 @@ impl Fleet {
         if can.iter().any(Result::is_ok) { Ok(()) } else { can.into_iter().next().unwrap_or(Ok(())) }
     }
 
-    /// Whether a worker is connected through a relay.
+    /// Returns whether a worker is connected through a relay.
     pub(crate) fn is_relayed(&self, worker: &str) -> bool {
         let workers = lock(&self.workers);
         let session = workers.get(worker).and_then(|known| known.session.as_ref());
         session.is_some_and(|session| session.offers.capabilities.iter().any(|name| name == proto::RELAYED))
     }
 
-    /// Whether a connected worker must accept a run before it gets a job of that run.
+    /// Returns whether a connected worker must approve a run before it gets a job of that run.
     pub(crate) fn needs_offer(&self, worker: &str) -> bool {
         let workers = lock(&self.workers);
         let Some(session) = workers.get(worker).and_then(|known| known.session.as_ref()) else {
@@ -276,15 +278,15 @@ impl Fleet {
         has(proto::OFFERS) && (!has(proto::RELAYED) || has(proto::RELAYED_OFFERS))
     }
 
-    /// Ends a worker's session: it comes back, and is told what it is to do.
+    /// Ends a worker's session. The worker then reconnects and receives its assignments again.
     pub(crate) fn end_session(&self, worker: &str) {
         if let Some(session) = lock(&self.workers).get(worker).and_then(|known| known.session.as_ref()) {
             session.cancel.cancel();
         }
     }
 
-    /// Sends to a worker, if it is connected. A session whose queue is full is ended: it will
-    /// reconnect and be told again.
+    /// Sends a message to a worker if it is connected. If the session's queue is full, ends the session, so
+    /// that the worker reconnects and receives its assignments again.
     pub(crate) fn send(&self, worker: &str, message: CoordinatorMessage) {
         let session = lock(&self.workers).get(worker).and_then(|known| known.session.clone());
         let Some(session) = session else { return };
@@ -294,12 +296,12 @@ impl Fleet {
         }
     }
 
-    /// Adds a run.
+    /// Registers a run, replacing any earlier handle with the same id.
     pub(crate) fn add_run(&self, handle: RunHandle) {
         lock(&self.runs).insert(handle.shared.id.clone(), handle);
     }
 
-    /// A run by its id, or by its name when only one run has it.
+    /// Looks up a run by id, or by name if the name is unique.
     pub(crate) fn run(&self, id: &str) -> Option<RunHandle> {
         let runs = lock(&self.runs);
         if let Some(run) = runs.get(id) {
@@ -309,19 +311,19 @@ impl Fleet {
         named.next().filter(|_| named.next().is_none()).cloned()
     }
 
-    /// Every run, in order of submission.
+    /// Returns all runs in order of submission.
     pub(crate) fn runs(&self) -> Vec<RunHandle> {
         let mut runs: Vec<RunHandle> = lock(&self.runs).values().cloned().collect();
         runs.sort_by_key(|run| run.number);
         runs
     }
 
-    /// Workers that may not send updates.
+    /// Returns the quarantined workers, whose updates are rejected.
     pub(crate) fn quarantined(&self) -> Vec<String> {
         lock(&self.quarantined).iter().cloned().collect()
     }
 
-    /// Puts a worker into quarantine or releases it, durably and in every run.
+    /// Quarantines or releases a worker, stores the change and notifies every run.
     pub(crate) async fn set_quarantine(&self, worker: &str, on: bool) {
         let changed = {
             let mut quarantined = lock(&self.quarantined);
@@ -346,12 +348,12 @@ impl Fleet {
         self.send(worker, CoordinatorMessage { body: Some(v1::coordinator_message::Body::Notice(notice)) });
         for run in self.runs() {
             let event = Event::Quarantine { worker: worker.to_owned(), on };
-            // Called from a run's own task too: never wait for its queue here.
+            // A run's own task also calls this method, so waiting for its queue could deadlock.
             run.try_send(Command::Machine(event));
         }
     }
 
-    /// Counts what an event says about a worker.
+    /// Updates a worker's counts of accepted and rejected updates from an event.
     pub(crate) fn count_event(&self, event: &RunEvent) {
         let mut workers = lock(&self.workers);
         match event {
@@ -367,7 +369,7 @@ impl Fleet {
         }
     }
 
-    /// Takes an update of each worker back, since its round is void.
+    /// Decrements the accepted-update count of each worker in a void round.
     pub(crate) fn take_back(&self, void: &[String]) {
         let mut known = lock(&self.workers);
         for worker in void {
@@ -377,10 +379,10 @@ impl Fleet {
         }
     }
 
-    /// Removes vectors that no run needs: each keeps those of its last two commits, the older ones for
-    /// downloads that are under way.
+    /// Deletes the vectors that no run needs. Each run keeps the vectors of its last two commits, so that
+    /// downloads in progress can finish.
     pub(crate) fn collect_vectors(&self, run: &str, current: BTreeSet<Digest>) {
-        // Locked until the files are gone: no other run may name a vector in between.
+        // Hold the lock until the files are deleted, so that no other run references one of them meanwhile.
         let mut vectors = lock(&self.vectors);
         let kept = vectors.entry(run.to_owned()).or_default();
         kept.swap(0, 1);
@@ -392,26 +394,26 @@ impl Fleet {
         }
     }
 
-    /// The vectors that a run starts with.
+    /// Protects the vectors that a run starts with from garbage collection.
     pub(crate) fn keep_vectors(&self, run: &str, current: BTreeSet<Digest>) {
         let mut vectors = lock(&self.vectors);
         self.store.blobs().named(&current);
         vectors.entry(run.to_owned()).or_default()[0] = current;
     }
 
-    /// A vector that a run needs from now on until its next commit but one.
+    /// Protects one more vector from garbage collection until the run's second commit from now.
     pub(crate) fn keep_also(&self, run: &str, digest: Digest) {
         let mut vectors = lock(&self.vectors);
         self.store.blobs().named(&BTreeSet::from([digest]));
         vectors.entry(run.to_owned()).or_default()[0].insert(digest);
     }
 
-    /// Works on the store as it is, whose vectors stay meanwhile.
+    /// Runs `work` on a snapshot of the store, whose vectors are protected from garbage collection meanwhile.
     pub(crate) fn with_snapshot<T>(&self, work: impl FnOnce(&Snapshot) -> T) -> Result<T, StoreError> {
-        // No run has such an id.
+        // This key cannot collide with a run id.
         let id = format!("/backup/{}", self.next_session());
         let snapshot = {
-            // Locked until they are named: no file goes in between.
+            // Hold the lock until the vectors are registered, so that none is deleted meanwhile.
             let mut vectors = lock(&self.vectors);
             let snapshot = Snapshot::of(&self.store)?;
             vectors.entry(id.clone()).or_default()[0].clone_from(&snapshot.vectors);
@@ -422,8 +424,8 @@ impl Fleet {
         Ok(done)
     }
 
-    /// Tells whether a data set needs a schema and all connected workers that have it can describe it; `None`: no
-    /// worker has it.
+    /// Returns whether a dataset needs a schema and every connected worker that has the dataset can describe
+    /// it. Returns `None` if no worker has the dataset.
     pub(crate) fn describes(&self, dataset: &str) -> Option<bool> {
         let workers = lock(&self.workers);
         let sessions = workers.values().filter_map(|known| known.session.as_ref());
@@ -435,14 +437,14 @@ impl Fleet {
         (!offers.is_empty()).then_some(is_needed && all_can)
     }
 
-    /// Names of the data sets that connected workers have.
+    /// Returns the names of the connected workers' datasets.
     pub(crate) fn datasets(&self) -> BTreeSet<String> {
         let workers = lock(&self.workers);
         let sessions = workers.values().filter_map(|known| known.session.as_ref());
         sessions.flat_map(|session| session.offers.datasets.iter().cloned()).collect()
     }
 
-    /// Numbers of workers that are known, connected and in quarantine.
+    /// Returns the numbers of known, connected and quarantined workers.
     pub(crate) fn census(&self) -> page::view::Census {
         let quarantined = lock(&self.quarantined).len();
         let workers = lock(&self.workers);
@@ -450,7 +452,7 @@ impl Fleet {
         page::view::Census { known: workers.len(), connected, quarantined }
     }
 
-    /// Workers as operators see them.
+    /// Returns a summary of each known worker for operators.
     pub(crate) fn workers(&self) -> Vec<v1::WorkerSummary> {
         let quarantined = lock(&self.quarantined).clone();
         let now = Clock::unix_ms();

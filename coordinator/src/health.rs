@@ -1,4 +1,4 @@
-//! Health of the coordinator, as `grpc.health.v1` tells it: whether it can do its work right now, and if not, why.
+//! The coordinator's health, as reported by `grpc.health.v1`: whether it is serving, and if not, why.
 
 use std::{
     collections::BTreeMap,
@@ -9,18 +9,18 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// The services that health is told of, the empty name being the whole.
+/// The services whose health is reported. The empty name stands for the whole server.
 pub(crate) const SERVICES: [&str; 4] =
     ["", "starling.v1.Access", "starling.v1.Fleet", "starling.v1.Operator"];
 
-/// Parts of the coordinator that can fail while the process lives.
+/// A part of the coordinator that can fail while the process keeps running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Component {
-    /// The disk.
+    /// The database and vector files on disk.
     Store,
-    /// The coordinator's certificate, or its authority's.
+    /// The coordinator's certificate or the CA certificate.
     Certificate,
-    /// The coordinator above a relay.
+    /// A relay's connection to its upstream coordinator.
     Upstream,
 }
 
@@ -29,12 +29,12 @@ impl Component {
         match self {
             Self::Store => "the store",
             Self::Certificate => "the certificate",
-            Self::Upstream => "the way to the coordinator",
+            Self::Upstream => "the connection to the coordinator",
         }
     }
 }
 
-/// Shared state of health.
+/// The current failures of all components. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(crate) struct Health {
     serving: watch::Sender<bool>,
@@ -47,7 +47,7 @@ impl Health {
         Self { serving: watch::Sender::new(true), trouble: Arc::default(), store_errors: Arc::default() }
     }
 
-    /// A component failed.
+    /// Records that a component failed, and stops serving.
     pub(crate) fn failed(&self, component: Component, error: &str) {
         if component == Component::Store {
             self.store_errors.fetch_add(1, Ordering::Relaxed);
@@ -59,13 +59,13 @@ impl Health {
         self.serving.send_if_modified(|serving| std::mem::replace(serving, false));
     }
 
-    /// A component has yet to begin its work.
+    /// Records that a component is not ready yet.
     pub(crate) fn waits_for(&self, component: Component, why: &str) {
         self.trouble.lock().unwrap_or_else(PoisonError::into_inner).insert(component, why.to_owned());
         self.serving.send_replace(false);
     }
 
-    /// A component works (again).
+    /// Records that a component works. Serving resumes once all components work.
     pub(crate) fn works(&self, component: Component) {
         let mut trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
         if trouble.remove(&component).is_none() {
@@ -77,12 +77,12 @@ impl Health {
         }
     }
 
-    /// Tells whether a component works.
+    /// Returns whether a component works.
     pub(crate) fn is_working(&self, component: Component) -> bool {
         !self.trouble.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&component)
     }
 
-    /// Tells whether everything works, and what does not.
+    /// Returns whether all components work, and a message for each one that does not.
     pub(crate) fn told(&self) -> (bool, Vec<String>) {
         let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
         let told = trouble
@@ -92,12 +92,12 @@ impl Health {
         (trouble.is_empty(), told)
     }
 
-    /// Failures of the store since the start; one that is tried again counts each time.
+    /// Returns the number of store failures since startup, including failed retries.
     pub(crate) fn store_errors(&self) -> u64 {
         self.store_errors.load(Ordering::Relaxed)
     }
 
-    /// Follows changes.
+    /// Subscribes to changes of the serving status.
     pub(crate) fn watch(&self) -> watch::Receiver<bool> {
         self.serving.subscribe()
     }

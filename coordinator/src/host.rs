@@ -1,5 +1,5 @@
-//! The coordinator's needs of a training engine, as a trait: it knows models as flat vectors only, so that the
-//! same coordinator serves real networks and the simulator's toy problems.
+//! The trait through which the coordinator opens and evaluates models. The coordinator sees a model only as a
+//! flat vector, so it serves both real networks and the simulator's toy problems.
 
 use algorithms::{
     evaluation::{ACCURACY, LOSS, Metrics},
@@ -8,7 +8,7 @@ use algorithms::{
 use proto::{event::AverageMetrics, spec::RunSpec};
 use std::sync::Arc;
 
-/// A model as the coordinator sees it.
+/// A model's tensor layout and initial weights.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HostedModel {
     /// Names and shapes of the tensors, in their order in the flat vector.
@@ -17,23 +17,23 @@ pub struct HostedModel {
     pub initial: Vec<f32>,
 }
 
-/// Sums over held-out predictions.
+/// Totals over the predictions on a held-out set.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Evaluation {
     /// Sum of the losses.
     pub loss_sum: f64,
-    /// Right predictions.
+    /// Number of correct predictions.
     pub correct: u64,
-    /// Predictions made.
+    /// Number of predictions.
     pub predictions: u64,
 }
 
-/// Evaluation of a model by a host, with the metrics that the model names.
+/// The result of a central evaluation, including the model's custom metrics.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Measured {
-    /// Sums over predictions.
+    /// Totals over all predictions.
     pub evaluation: Evaluation,
-    /// Metrics that the model names itself; `loss` and `accuracy` among them outrank the sums.
+    /// The model's custom metrics. Metrics named `loss` and `accuracy` take precedence over the totals.
     pub metrics: Metrics,
 }
 
@@ -44,7 +44,7 @@ impl From<Evaluation> for Measured {
 }
 
 impl Measured {
-    /// Mean loss and accuracy, as far as they are measured.
+    /// Returns the mean loss and the accuracy, where available.
     pub(crate) fn scores(&self) -> AverageMetrics {
         if self.metrics.has_scores() {
             let loss = self.metrics.value(LOSS);
@@ -56,7 +56,7 @@ impl Measured {
 }
 
 impl Evaluation {
-    /// Mean loss and accuracy, of a prediction at least.
+    /// Returns the mean loss and the accuracy. Both are absent if there were no predictions.
     pub(crate) fn scores(&self) -> AverageMetrics {
         if self.predictions == 0 {
             return AverageMetrics::default();
@@ -69,7 +69,7 @@ impl Evaluation {
     }
 }
 
-/// Why a host cannot open or evaluate a model. The texts are the engine's and the loaders' own.
+/// An error from opening or evaluating a model. The message comes from the engine or the data loader.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostError {
     /// The model cannot be built or run.
@@ -82,29 +82,30 @@ pub enum HostError {
 
 /// Opens and evaluates models. Called on blocking threads.
 pub trait ModelHost: Send + Sync + 'static {
-    /// The model of a run with its initial weights, or why it cannot be built.
+    /// Builds a run's model and returns its layout and initial weights.
     fn open(&self, spec: &RunSpec) -> Result<HostedModel, HostError>;
 
-    /// Whether there is a held-out set for the run's data here, on which its model can be evaluated.
+    /// Returns whether this host has a held-out set on which to evaluate the run's model.
     fn can_evaluate(&self, _spec: &RunSpec) -> bool {
         true
     }
 
-    /// Evaluates weights on the held-out set; `None` when there is none for the run's data here.
+    /// Evaluates weights on the held-out set. Returns `None` if this host has no such set for the run's data.
     fn evaluate(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<Evaluation>, HostError>;
 
-    /// Somebody who computes the server step of the run's algorithm, if no formula says it.
+    /// Returns the external process that computes the server step, for a custom algorithm that does not
+    /// define it as a formula.
     fn server_step(&self, _spec: &RunSpec) -> Option<Arc<dyn ServerStep>> {
         None
     }
 
-    /// Evaluates as [`Self::evaluate`] does, with metrics that the model names itself.
+    /// Evaluates like [`Self::evaluate`], and also returns the model's custom metrics.
     fn measure(&self, spec: &RunSpec, w: &[f32]) -> Result<Option<Measured>, HostError> {
         Ok(self.evaluate(spec, w)?.map(Measured::from))
     }
 }
 
-/// Reason of a run that cannot go on because nobody computes its server step.
+/// Returns the failure reason for a run whose custom server step has no configured process.
 pub(crate) fn missing_server_step(rule: &str) -> String {
     format!(
         "no formula says the server step of `{rule}`; its process is named by `[rules.{rule}]` in the coordinator's \

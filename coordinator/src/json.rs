@@ -1,6 +1,7 @@
-//! Machine and record of a run as JSON, for crates that keep them inside files of their own.
+//! JSON encoding of a run's state machine and record, for crates that embed them in their own files.
 //!
-//! Code that reads a type is compiled in each crate that asks for it, and for these two it is a megabyte: ask here.
+//! Serde code is compiled into every crate that uses it, and for these two types it is about a megabyte.
+//! These functions compile it only once.
 
 use crate::{machine::Machine, store::RunRecord};
 use serde_json::{
@@ -8,34 +9,34 @@ use serde_json::{
     value::{RawValue, to_raw_value},
 };
 
-/// Reads what [`write_machine`] wrote.
+/// Parses the output of [`write_machine`].
 ///
 /// # Errors
-/// If it is no machine.
+/// Fails if the JSON is not a state machine.
 pub fn read_machine(json: &RawValue) -> Result<Machine, Error> {
     serde_json::from_slice(json.get().as_bytes())
 }
 
-/// Reads what [`write_record`] wrote.
+/// Parses the output of [`write_record`].
 ///
 /// # Errors
-/// If it is no record.
+/// Fails if the JSON is not a run record.
 pub fn read_record(json: &RawValue) -> Result<RunRecord, Error> {
     serde_json::from_slice(json.get().as_bytes())
 }
 
-/// The machine as JSON.
+/// Serialises a state machine as JSON.
 ///
 /// # Errors
-/// Never: its maps have keys that JSON can write.
+/// Never fails, because all map keys are valid JSON keys.
 pub fn write_machine(machine: &Machine) -> Result<Box<RawValue>, Error> {
     to_raw_value(machine)
 }
 
-/// The record as JSON.
+/// Serialises a run record as JSON.
 ///
 /// # Errors
-/// Never: its maps have keys that JSON can write.
+/// Never fails, because all map keys are valid JSON keys.
 pub fn write_record(record: &RunRecord) -> Result<Box<RawValue>, Error> {
     to_raw_value(record)
 }

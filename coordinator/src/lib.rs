@@ -1,11 +1,17 @@
-//! The coordinator: the round machine, its durable store, and the gRPC service around them.
+//! The coordinator: the round state machine, its durable store, and the gRPC service around them.
 //!
 //! ```text
 //! service ──events──▶ run::Actor ──▶ machine (pure) ──actions──▶ run::Actor ──▶ fleet, store, blocking threads
 //! ```
 //!
-//! Reading order: [`machine`] decides, [`private`] guards, `run::actor` does, [`closing`] makes a round into the next
-//! model, `service` speaks, [`store`] remembers.
+//! Suggested reading order:
+//!
+//! * [`machine`] makes all decisions about a run, without I/O.
+//! * [`private`] enforces differential privacy.
+//! * `run::actor` performs the machine's actions, and `run::aggregator` aggregates the updates.
+//! * [`closing`] turns a round's aggregate into the next model.
+//! * `service` implements the gRPC services.
+//! * [`store`] persists runs and models.
 
 pub mod access;
 mod clock;

@@ -1,11 +1,11 @@
-//! Memory that a run needs, beside what this process may use: a round that does not fit would end the process, and all
-//! other runs with it, at each of its starts.
+//! Checks that a run fits in this process's memory limit. A round that does not fit would kill the process,
+//! and with it all other runs, after every restart.
 
 use crate::{Config, run::masked::words_of};
 use page::{process::memory_limit, table};
 use proto::{secure::width_of, spec::RunSpec};
 
-/// Words of 4 bytes a parameter in the sum of a round's updates, which has integers of 8 bytes.
+/// The number of 4-byte words per parameter in a round's sum, which uses 8-byte integers.
 const SUM: u64 = 2;
 
 /// A model is too large for the memory of this process.
@@ -21,18 +21,18 @@ pub(crate) struct TooLarge {
     limit: u64,
 }
 
-/// Refuses a model whose rounds do not fit into memory.
+/// Rejects a model whose rounds do not fit in memory.
 ///
 /// # Errors
-/// Tells both sizes.
+/// The error gives the required memory and the limit.
 pub(crate) fn check_room(parameters: usize, spec: &RunSpec, config: &Config) -> Result<(), TooLarge> {
     let update = spec.secure.map_or(1, |_| words_of(width_of(spec)));
     check(parameters, update, config.uploads_in_flight, memory_limit())
 }
 
-/// `update`: words of 4 bytes a parameter in an update.
+/// `update` is the number of 4-byte words per parameter in an update.
 fn check(parameters: usize, update: usize, uploads: usize, limit: Option<u64>) -> Result<(), TooLarge> {
-    // Beside the sum there is a second update, or at the end of a round the model.
+    // With concurrent uploads, there is room for a second update, or for the model at the end of a round.
     let updates = 1 + u64::from(uploads > 1);
     let needed = parameters as u64 * 4 * (SUM + update as u64 * updates);
     match limit {

@@ -1,9 +1,10 @@
-//! Training a run again without one of its workers: from which round on, and with what.
+//! Client unlearning: plans how to retrain a run without one of its workers.
 //!
-//! Only that takes a worker out of a model: rounds that follow without it, steps uphill on its data, and projections of
-//! such steps leave what it has in common with others. So the run begins again with the newest state that is older than
-//! the worker's first counted round. Client states of the others begin anew, too, since they have followed models that
-//! the worker has shaped; so do server vectors that are the mean of client states.
+//! Only retraining removes a worker from a model. Further rounds without it, gradient ascent on its data and
+//! projected variants all leave behind what it shares with other workers. The new run therefore starts from
+//! the newest checkpoint before the worker's first accepted update. The other workers' client states are
+//! reset, because they depend on models that the worker influenced. So are the server vectors that are means
+//! of client states.
 
 use crate::store::{History, Replaced, RunRecord, Selected, StoreError, Stored};
 use algorithms::{Vectors, evaluation::Selection};
@@ -13,36 +14,36 @@ use proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Longest name of a run.
+/// The maximum length of a run's name.
 const NAME_MAX: usize = 48;
 
-/// Why a run is not trained again without a worker.
+/// The reason why a run cannot be retrained without a worker.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RetrainError {
-    /// Nothing of the worker is in the run.
+    /// The worker never contributed to the run.
     #[error("`{worker}` was never counted in run `{run}`{known}; there is nothing to train again")]
     NeverCounted { run: String, worker: String, known: String },
-    /// Another run has taken its place.
+    /// The run has already been replaced by a retrained one.
     #[error("run `{run}` was trained again as run `{by}`, which has taken its place; name that one")]
     Replaced { run: String, by: String },
-    /// Another run does that already.
+    /// Another run is already retraining this one.
     #[error(
         "run `{run}` is trained again without `{worker}` already, as run `{by}`; `starling run watch {by}` shows it"
     )]
     UnderWay { run: String, worker: String, by: String },
-    /// The run takes the place of another one, which is not over yet.
+    /// The run is itself an unfinished retraining of another run.
     #[error(
         "run `{run}` takes the place of run `{of}` and is not done; wait for its end (`starling run watch {run}`), or \
          cancel it and name `{of}`"
     )]
     NotDone { run: String, of: String },
-    /// Nobody would be left to train it.
+    /// Too few workers would remain.
     #[error(
         "run `{run}` needs {needed} updates in each round (`cohort.min_updates`), and without `{worker}` it has {left} \
          workers; submit the run file with a smaller number instead"
     )]
     TooFew { run: String, worker: String, needed: usize, left: usize },
-    /// The worker is in the model that the run began with.
+    /// The worker contributed to the model from which the run started.
     #[error(
         "run `{run}` began with the model of run `{origin}`, which has counted `{worker}`; train that one again first, \
          then begin this one anew with its model: `starling run submit FILE --from RUN`"
@@ -51,18 +52,19 @@ pub(crate) enum RetrainError {
     /// The run has no model yet.
     #[error("run `{run}` has no model yet; `starling run cancel {run}` ends it")]
     NoModel { run: String },
-    /// The difference of two sums is an update.
+    /// The run uses secure aggregation, and the difference between the two runs would reveal the worker's
+    /// updates.
     #[error(
         "run `{run}` hides single updates, and trained again without `{worker}` it would show those of `{worker}`; submit \
          the run file as a new run with another `seed` instead"
     )]
     Hidden { run: String, worker: String },
-    /// The run still pays.
+    /// The private run is still active and spending its budget.
     #[error(
         "run `{run}` is private and under way, and its rounds are paid for; end it first with `starling run cancel {run}`"
     )]
     Paying { run: String },
-    /// An older version has not kept the first weights.
+    /// The run was started by an older version, which did not store its initial weights.
     #[error(
         "run `{run}` began with given weights, and the version of starling that began it has not kept them; submit the \
          run file with the same `--weights` instead"
@@ -70,28 +72,29 @@ pub(crate) enum RetrainError {
     NoFirstWeights { run: String },
 }
 
-/// How a run is trained again without a worker.
+/// A plan for retraining a run without a worker.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Retraining<'a> {
     record: &'a RunRecord,
     worker: &'a str,
-    /// First and last round that counted the worker; `None`: the run does not tell who took part.
+    /// The first and last round that included the worker. `None` if the run hides who took part.
     pub(crate) counted: Option<(u64, u64)>,
-    /// Rounds of the old run that stay as they were.
+    /// The number of rounds of the old run that are kept.
     pub(crate) from: u64,
 }
 
-/// Weights that the first round begins with.
+/// The source of the initial weights when retraining starts from round 0.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Beginning {
-    /// Weights that follow from the run file, or that another worker gives.
+    /// The weights are derived from the run file, or provided by another worker.
     Own,
-    /// Weights of the old run: its record as it was then.
+    /// The old run's initial weights, as a record that refers to them.
     Kept(Box<RunRecord>),
 }
 
 impl<'a> Retraining<'a> {
-    /// Decides whether and from where `record` is trained again. `runs`: all that the coordinator knows.
+    /// Decides whether `record` can be retrained, and from which round. `runs` holds all runs of the
+    /// coordinator.
     pub(crate) fn plan(
         runs: &[RunRecord],
         record: &'a RunRecord,
@@ -123,7 +126,7 @@ impl<'a> Retraining<'a> {
         let is_private = record.spec.privacy.is_some();
         let is_founder = record.history.founders.contains(worker);
         let as_founder = is_founder.then_some(0);
-        // A private run may keep secret who was counted, not who was ever in a draw.
+        // A private run may hide whose updates were accepted, but not who was a candidate.
         let first = if is_private {
             record.members.contains(worker).then_some(0)
         } else {
@@ -150,14 +153,14 @@ impl<'a> Retraining<'a> {
         Ok(Self { record, worker, counted, from })
     }
 
-    /// The run file of the new run. The schema of the data is asked for anew if the worker's are in it.
+    /// Returns the new run's run file. The schema is negotiated again if the worker's data contributed to it.
     pub(crate) fn spec(&self) -> RunSpec {
         let mut spec = self.record.spec.clone();
         let name = format!("{}-without-{}", spec.name, self.worker);
         if name.len() <= NAME_MAX {
             spec.name = name;
         }
-        // The first round must not wait for the one that has left.
+        // The first round must not wait for the removed worker.
         spec.cohort.min_workers = spec.cohort.min_workers.min(self.others()).max(1);
         if self.is_founder() && spec.external().is_none() {
             spec.data.schema = None;
@@ -165,7 +168,7 @@ impl<'a> Retraining<'a> {
         spec
     }
 
-    /// First weights of a run that begins with its first round.
+    /// Returns the source of the initial weights for retraining from round 0.
     pub(crate) fn beginning(&self) -> Beginning {
         let kept = self.record.history.kept.get(&0).filter(|_| !self.is_founder());
         kept.map_or(Beginning::Own, |first| {
@@ -174,8 +177,8 @@ impl<'a> Retraining<'a> {
         })
     }
 
-    /// The new run's record, which goes on after [`Self::from`] rounds. `fresh` has the server's vectors as they are
-    /// before a first round; `put` writes those that begin anew.
+    /// Returns the new run's record, which continues after [`Self::from`] rounds. `fresh` holds the initial
+    /// server vectors, and `put` stores those that are reset.
     pub(crate) fn record(
         &self,
         number: u64,
@@ -190,7 +193,7 @@ impl<'a> Retraining<'a> {
         let anew: Vectors = fresh.into_iter().filter(|(name, _)| mirrored.contains(&name.as_str())).collect();
         let mut vectors = state.vectors;
         vectors.extend(put(&anew)?);
-        // Earlier rounds are not looked at again: the best one is one of those that follow.
+        // The best round is chosen only among the retrained rounds.
         let selection = Selection::from_round(from);
         let selected = if spec.criteria().is_some() {
             Selected { selection, ..Selected::default() }
@@ -199,7 +202,7 @@ impl<'a> Retraining<'a> {
         };
         let accepted = RunRecord::accepted(number, spec.clone());
         Ok(RunRecord {
-            // Unlike a run file that somebody brings, this one may name the parts of its model.
+            // Unlike a submitted run file, this one may list the model's tensors.
             spec,
             tensors: old.tensors.clone(),
             length: old.length,
@@ -213,7 +216,7 @@ impl<'a> Retraining<'a> {
         })
     }
 
-    /// The past that the new run has in common with the old one.
+    /// Returns the history that the new run shares with the old one.
     pub(crate) fn history(&self, keep: bool) -> History {
         let old = &self.record.history;
         let from = self.from;
@@ -242,23 +245,23 @@ impl<'a> Retraining<'a> {
         }
     }
 
-    /// Vectors that the worker is in, or may be in: they go once the new run is done.
+    /// Returns the vectors that the worker may have influenced. They are deleted when the new run finishes.
     pub(crate) fn stale(&self) -> BTreeSet<Digest> {
         self.record.vectors_since(self.from)
     }
 
-    /// Number of workers that the old run knew besides this one.
+    /// Returns the number of other workers in the old run.
     pub(crate) fn others(&self) -> usize {
         others(self.record, self.worker)
     }
 
-    /// Names of the other workers. The first round waits for them: with others the new run would have another model than
-    /// if the worker had never been there.
+    /// Returns the names of the other workers. The first round waits for them, because different workers
+    /// would not reproduce the model of a run without the removed one.
     pub(crate) fn workers(&self) -> BTreeSet<String> {
         self.record.members.iter().filter(|member| *member != self.worker).cloned().collect()
     }
 
-    /// Everything that remembers the worker all the same, a sentence each.
+    /// Lists the places that still hold traces of the worker, one phrase for each.
     pub(crate) fn remains(&self, runs: &[RunRecord], keep: bool) -> Vec<String> {
         let run = &self.record.id;
         let worker = self.worker;
@@ -301,15 +304,15 @@ impl<'a> Retraining<'a> {
     }
 }
 
-/// Number of workers that were ever in a draw, besides one.
+/// Returns the number of workers other than `worker` that were ever candidates for a cohort.
 fn others(record: &RunRecord, worker: &str) -> usize {
     record.members.iter().filter(|member| *member != worker).count()
 }
 
-/// Why the record of a new run cannot be made.
+/// An error from creating the new run's record.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RecordError {
-    /// The old run's file is not one that this version takes.
+    /// This version does not accept the old run's run file.
     #[error(transparent)]
     Spec(#[from] SpecError),
     /// The store failed.
@@ -317,7 +320,7 @@ pub(crate) enum RecordError {
     Store(#[from] StoreError),
 }
 
-/// The run that takes the place of another one, unless it was given up.
+/// Returns the run that replaces `run`, unless that one was cancelled or failed.
 fn replacement<'a>(runs: &'a [RunRecord], run: &str) -> Option<&'a RunRecord> {
     let is_given_up = |state: &Stored| matches!(state, Stored::Cancelled {} | Stored::Failed { .. });
     runs.iter().find(|other| {
@@ -326,10 +329,10 @@ fn replacement<'a>(runs: &'a [RunRecord], run: &str) -> Option<&'a RunRecord> {
     })
 }
 
-/// The run among those that a run descends from which has counted a worker.
+/// Returns the ancestor run, if any, to whose model the worker contributed.
 fn heirloom(runs: &[RunRecord], record: &RunRecord, worker: &str) -> Option<String> {
     let mut origin = record.history.origin.as_ref();
-    // Each began before the one that it gave its model to.
+    // A parent always has a lower number than the run that starts from its model.
     let mut number = record.number;
     while let Some(parent) = runs.iter().find(|run| Some(&run.id) == origin && run.number < number) {
         if parent.has_counted(worker) {
@@ -340,9 +343,9 @@ fn heirloom(runs: &[RunRecord], record: &RunRecord, worker: &str) -> Option<Stri
     None
 }
 
-/// The workers that a run has counted, in words, if it may tell them.
+/// Returns a message suffix that lists the run's contributing workers, unless the run is private.
 fn known(record: &RunRecord) -> String {
-    /// Names that fit into a sentence.
+    /// The most names to list.
     const NAMED: usize = 8;
     if record.spec.privacy.is_some() || record.committed.is_empty() {
         return String::new();
@@ -360,7 +363,8 @@ mod tests {
     use algorithms::MODEL;
     use std::sync::Arc;
 
-    /// A finished run of three workers, of which `c` came in round 5; states of rounds 2, 4 and 6 are kept.
+    /// Returns a finished run with three workers. `c` joined in round 5, and rounds 2, 4 and 6 have
+    /// checkpoints.
     fn run(algorithm: &str) -> RunRecord {
         let spec = RunSpec::from_toml(&format!(
             "name='heart'\nrounds=8\nmodel={{kind='flat',parameters=2}}\ndata={{name='d'}}\n\

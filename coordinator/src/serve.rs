@@ -1,4 +1,5 @@
-//! The life of the coordinator: open the store, take up every unfinished run, serve, drain.
+//! Starts and stops the coordinator: opens the store, resumes every unfinished run, serves, and drains on
+//! shutdown.
 
 use crate::{
     Clock, Config, ModelHost, PageError,
@@ -30,39 +31,39 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::transport::{Server, server::Router};
 use tower::layer::util::{Identity as LayerIdentity, Stack};
 
-/// How long sessions and runs may take to end.
+/// The time that sessions and runs get to end during shutdown.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// Calls at the same time on one connection that asks for health alone.
+/// The maximum number of concurrent calls on one connection to the health port.
 const HEALTH_CALLS: u32 = 16;
 
-/// Between looks at a data directory that another process has open.
+/// The delay between attempts to open a data directory that another process is using.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Why the coordinator could not start or go on.
+/// An error that prevents the coordinator from starting or serving.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The data directory.
+    /// The data directory cannot be opened or written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The certificate authority.
+    /// The certificate authority cannot be loaded.
     #[error("identity: {0}")]
     Identity(String),
-    /// A stored run cannot be taken up.
+    /// A stored run cannot be resumed.
     #[error("run `{run}` cannot be taken up: {detail}")]
     Run {
-        /// The run.
+        /// The run's id.
         run: String,
-        /// Why.
+        /// The cause.
         detail: String,
     },
-    /// The server.
+    /// The gRPC server failed.
     #[error("the gRPC server failed: {0}")]
     Transport(#[from] tonic::transport::Error),
-    /// The page may not be served as configured.
+    /// The dashboard's configuration is not allowed.
     #[error(transparent)]
     Page(#[from] PageError),
-    /// The page's address is taken or not this machine's.
+    /// The dashboard's address is in use or does not belong to this machine.
     #[error(
         "page.listen: cannot listen on {listen} ({error}); choose a free address of this machine under [page] or \
          with --page"
@@ -70,26 +71,26 @@ pub enum ServeError {
     PageAddress {
         /// The address.
         listen: SocketAddr,
-        /// Answer of the operating system.
+        /// The error from the operating system.
         error: std::io::Error,
     },
-    /// The address of `health` is taken or not this machine's.
+    /// The `health` address is in use or does not belong to this machine.
     #[error("health: cannot listen on {address}: {error}")]
     Health {
         /// The address.
         address: SocketAddr,
-        /// Error of the operating system.
+        /// The error from the operating system.
         error: std::io::Error,
     },
-    /// The folder of a relay has runs.
+    /// A relay was given a data directory that contains a coordinator's runs.
     #[error("data_dir: {0} belongs to a coordinator, which has runs; give the relay a folder of its own")]
     Relay(String),
-    /// Reflection.
+    /// The descriptors for gRPC reflection cannot be loaded.
     #[error("the descriptors for reflection are damaged: {0}")]
     Reflection(String),
 }
 
-/// Serves as [`serve_with_page`] does, and binds the page's address itself.
+/// Binds the dashboard's address and then serves like [`serve_with_page`].
 pub async fn serve(
     config: Config,
     host: Arc<dyn ModelHost>,
@@ -100,10 +101,11 @@ pub async fn serve(
     serve_with_page(config, host, listener, page, shutdown).await
 }
 
-/// Serves until `shutdown`, then drains: new work is refused, sessions end, what is durable stays.
+/// Serves until `shutdown` completes, and then drains: rejects new work and ends all sessions. Persisted
+/// state is kept.
 ///
-/// `listener` is already bound, so that the caller knows the address, and so is the page's
-/// ([`bind_page`](crate::bind_page)).
+/// The caller binds `listener` and the dashboard's `page` ([`bind_page`](crate::bind_page)), so that it knows
+/// their addresses.
 pub async fn serve_with_page(
     config: Config,
     host: Arc<dyn ModelHost>,
@@ -115,13 +117,14 @@ pub async fn serve_with_page(
     serve_as(config, host, AnyListener::new(listener), options, Box::pin(shutdown)).await
 }
 
-/// Serves the workers of a region as the relay `name` of the coordinator above, until `shutdown`.
+/// Serves the workers of a region as the relay `name`, until `shutdown` completes.
 ///
-/// `joining` joins that one, and is begun once all ports and files are open: a token is not used for a relay that cannot
-/// serve. Until it is done workers are refused, and health tells so.
+/// `joining` joins the upstream coordinator. It is started only once all ports and files are open, so that a
+/// relay that cannot serve does not use up its join token. Until it completes, the relay rejects workers and
+/// reports that it is not ready.
 ///
 /// # Errors
-/// Fails as [`serve`] does, and if the folder is a coordinator's.
+/// Fails like [`serve`], and also if the data directory belongs to a coordinator.
 pub async fn serve_relay(
     config: Config,
     host: Arc<dyn ModelHost>,
@@ -137,19 +140,19 @@ pub async fn serve_relay(
     serve_as(config, host, AnyListener::new(listener), options, Box::pin(shutdown)).await
 }
 
-/// Options beside the configuration: a page, or a coordinator above.
+/// Startup options that are not part of the configuration: the dashboard's listener, or a relay's upstream.
 struct ServeOptions {
     page: Option<TcpListener>,
     above: Option<Above>,
 }
 
-/// Name of a relay, and how it comes by the coordinator above.
+/// A relay's name, and the future that joins its upstream coordinator.
 struct Above {
     name: WorkerName,
     joining: BoxFuture<'static, Option<Upstream>>,
 }
 
-/// Behind pointers: the whole coordinator would be compiled anew for each program that starts one.
+/// Erases the generic types, so that the coordinator is not compiled again for each binary that starts one.
 fn serve_as(
     config: Config,
     host: Arc<dyn ModelHost>,
@@ -176,7 +179,7 @@ async fn serve_until(
     let health_listener = bind_health(&config).await?;
     let clock = Clock::new();
     let stop = CancellationToken::new();
-    // A caller that drops this future instead of shutting it down must not leave a commit that tries for ever.
+    // If the caller drops this future, stop any commit that would otherwise retry forever.
     let _stopped_if_dropped = stop.clone().drop_guard();
     let mut seen = last_seen(&store)?;
     for holder in store.access().revoked()?.into_keys().filter(|holder| holder.role == Role::Worker) {
@@ -264,14 +267,14 @@ async fn serve_until(
     Ok(())
 }
 
-/// Sets the stored runs going. A relay has none.
+/// Starts the actors of the stored runs. A relay has none.
 fn take_up(service: &Service) -> Result<(), ServeError> {
     let RunContext { store, config, fleet, .. } = &service.parts;
     let records = sound_runs(store, Clock::unix_ms())?;
     if service.relay.is_some() && !records.is_empty() {
         return Err(ServeError::Relay(config.data_dir.display().to_string()));
     }
-    // Before any of them goes on: it removes vectors that no run is known to need.
+    // Protect all vectors before any run starts, because a running run deletes unreferenced ones.
     for record in &records {
         fleet.keep_vectors(&record.id, record.digests());
     }
@@ -283,7 +286,7 @@ fn take_up(service: &Service) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Listens where health is told in clear, if that is asked for.
+/// Binds the plaintext health port, if one is configured.
 async fn bind_health(config: &Config) -> Result<Option<TcpListener>, ServeError> {
     let Some(address) = config.health else { return Ok(None) };
     let listener = TcpListener::bind(address).await.map_err(|error| ServeError::Health { address, error })?;
@@ -291,7 +294,7 @@ async fn bind_health(config: &Config) -> Result<Option<TcpListener>, ServeError>
     Ok(Some(listener))
 }
 
-/// Opens the store. A coordinator that was asked to stop may still be draining: it is waited for.
+/// Opens the store, waiting for a previous coordinator that may still be draining.
 async fn open(dir: &Path) -> Result<Store, ServeError> {
     let until = tokio::time::Instant::now() + GRACE + PAUSE;
     loop {
@@ -305,7 +308,7 @@ async fn open(dir: &Path) -> Result<Store, ServeError> {
     }
 }
 
-/// Every service of ours behind the guard.
+/// Builds the router with all gRPC services behind the access layer.
 fn router(
     service: &Service,
     guard: AccessLayer,
@@ -334,7 +337,7 @@ fn router(
         .add_service(operator))
 }
 
-/// Tells who watches of each change, and at last that this coordinator stops.
+/// Forwards each health change to the gRPC health service, and reports "not serving" on shutdown.
 async fn follow_health(health: Health, told: watch::Sender<bool>, stop: CancellationToken) {
     let mut changes = health.watch();
     changes.mark_changed();

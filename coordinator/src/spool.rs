@@ -1,9 +1,9 @@
-//! Updates of the open round in a file, for combiners that must see all of them at once.
+//! Stores the open round's updates in a file, for robust combiners that need all of them at once.
 //!
-//! Memory holds a block of coordinates of each update, whatever the model's size. The file has no name: it
-//! is gone when the round is committed or given up, and when the process dies; a round that was open is
-//! then collected again. Updates are taken in the order of their workers' names and blocks in theirs, so
-//! that arrival and threads cannot change a bit.
+//! Only one block of coordinates from each update is in memory at a time, whatever the model's size. The file
+//! is unlinked, so it disappears when the round ends or the process dies. An open round is then collected
+//! again. Updates are read in worker name order and blocks in index order, so neither arrival order nor
+//! threads affect the result.
 
 use algorithms::{
     Vector, Vectors,
@@ -13,35 +13,35 @@ use algorithms::{
 use rayon::prelude::*;
 use std::{collections::BTreeMap, fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path, sync::Arc};
 
-/// Scalars of all updates together that a thread has in memory.
+/// The number of elements, over all updates, that one thread holds in memory.
 const BLOCK: usize = 1 << 20;
-/// Coordinates of a block, at least and at most.
+/// The minimum and maximum number of coordinates in a block.
 const COORDINATES: Range<usize> = 1_024..16_384;
 
-/// The updates of a round.
+/// A temporary file that holds the updates of one round.
 #[derive(Debug)]
 pub struct Spool {
     file: File,
     /// Names and lengths of the vectors of an upload.
     shapes: Vec<(&'static str, usize)>,
-    /// Updates in the file.
+    /// The number of updates in the file.
     written: u64,
-    /// Place in the file and scalars of each update, by worker and draw.
+    /// The file offset and metadata of each update, by worker and by how many times it was sampled before.
     updates: BTreeMap<(String, usize), (u64, UploadFacts)>,
 }
 
-/// Why updates cannot be combined.
+/// An error from combining spooled updates.
 #[derive(Debug, thiserror::Error)]
 pub enum SpoolError {
-    /// The file failed.
+    /// The spool file cannot be read.
     #[error("the round's updates on disk: {0}")]
     File(#[from] io::Error),
-    /// The combiner refuses them.
+    /// The combiner rejects the updates.
     #[error("the round's updates cannot be combined: {0}")]
     Combine(#[from] CombineError),
 }
 
-/// Updates as a fold reads them: where its vector begins in each, what multiplies it, and how much it counts.
+/// One vector across all spooled updates: its offset and scale factor in each, and each update's weight.
 struct View {
     updates: Vec<(u64, f64)>,
     weights: Vec<f64>,
@@ -50,20 +50,20 @@ struct View {
 }
 
 impl Spool {
-    /// An empty one, in a folder that is made if it is missing.
+    /// Creates an empty spool, and its directory if necessary.
     ///
     /// # Errors
-    /// If no file can be made there.
+    /// Fails if the file cannot be created.
     pub fn create(folder: &Path, shapes: Vec<(&'static str, usize)>) -> io::Result<Self> {
         std::fs::create_dir_all(folder)?;
         Ok(Self { file: tempfile::tempfile_in(folder)?, shapes, written: 0, updates: BTreeMap::new() })
     }
 
-    /// Adds a vetted update, which counts as often as its worker was drawn: its vectors in the order of their
-    /// names, in any number of parts.
+    /// Appends a validated update, which counts `draws` times. `parts` holds its vectors in name order, split
+    /// in any way.
     ///
     /// # Errors
-    /// If it cannot be written; then it is not there.
+    /// Fails if the write fails. The update is then not part of the spool.
     pub fn add(
         &mut self,
         worker: &str,
@@ -89,11 +89,11 @@ impl Spool {
         self.shapes.iter().map(|(_, length)| *length as u64 * 4).sum()
     }
 
-    /// Means of the folds by this combiner. `centre` gives the last aggregate of a fold's name; it is zero before
-    /// the first.
+    /// Aggregates each of `folds` with this combiner. `centre` returns the previous aggregate by name, and
+    /// `None` stands for zero.
     ///
     /// # Errors
-    /// If the file fails, or there are too few updates.
+    /// Fails if the file cannot be read or there are too few updates.
     pub fn combine(
         &self,
         combiner: &Combiner,
@@ -148,7 +148,7 @@ impl Spool {
     fn distances(&self, view: &View, centre: Option<&[f32]>) -> Result<Distances, SpoolError> {
         let mut sum = Distances::new(view.updates.len());
         let starts: Vec<usize> = (0..view.length).step_by(view.step).collect();
-        // Works on as many at a time as there are threads, and adds up in order.
+        // Process one block per thread at a time, and add the results in block order.
         for some in starts.chunks(rayon::current_num_threads().max(1)) {
             let of = |start: &usize| {
                 let range = *start..(start + view.step).min(view.length);

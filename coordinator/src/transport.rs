@@ -1,7 +1,8 @@
-//! From a listening socket to connections of known peers: accept, handshake with a deadline, limits.
+//! Accepts connections, performs the TLS handshake with a timeout, identifies the peer and enforces
+//! connection limits.
 //!
-//! A connection ends when its certificate does, when it is revoked, and when whoever opened it does not
-//! begin to speak HTTP/2 in time. It is the socket that fails then, so that everything on it ends.
+//! A connection is closed when its certificate expires or is revoked, or if the client does not start HTTP/2
+//! in time. The socket itself then returns an error, which ends all calls on it.
 
 use crate::access::{Access, ConnectionSlot};
 use futures::Stream;
@@ -24,35 +25,35 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-/// Length of the preface by which an HTTP/2 client begins (RFC 9113, 3.4).
+/// The length of the HTTP/2 client connection preface (RFC 9113, 3.4).
 const PREFACE_BYTES: u64 = 24;
-/// Accepted connections that wait for the server.
+/// The number of accepted connections that may wait for the server.
 const READY: usize = 64;
 
-/// Caller at the other end of a connection.
+/// The client at the other end of a connection.
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
-    /// Identity in its certificate, if it showed one.
+    /// The identity in the client's certificate, if it presented one.
     pub(crate) identity: Option<Arc<Identity>>,
-    /// Speed of the way to it.
+    /// The measured speed of the connection.
     pub(crate) speed: LineSpeed,
 }
 
-/// A connection that HTTP/2 may be spoken on.
+/// An accepted connection that is ready for HTTP/2.
 pub(crate) struct Connection {
     io: Pin<Box<dyn Socket>>,
     peer: Peer,
     received: u64,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Time by which the preface must be there, and after that the end of the certificate.
+    /// The deadline for the preface, and afterwards the certificate's expiry.
     until: Pin<Box<Sleep>>,
     ends: Option<Instant>,
     _place: ConnectionSlot,
 }
 
 impl Connection {
-    /// Whether it may go on; asks to be woken when it may not.
+    /// Fails if the connection must close. Otherwise registers the task to be woken when it must.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.cut.as_mut().poll(cx).is_ready() {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "revoked"));
@@ -105,7 +106,7 @@ impl Connected for Connection {
     }
 }
 
-/// Accepts until told to stop.
+/// Accepts connections until `stop` is cancelled.
 pub(crate) fn incoming<L: Listen>(
     listener: L,
     access: Arc<Access>,
@@ -131,7 +132,7 @@ async fn open(access: &Access, io: impl Socket, address: SocketAddr) -> Result<C
         None => (Box::pin(io), None),
         Some(tls) => {
             let (io, identity) = identity::secure(io, tls).await.map_err(|error| error.to_string())?;
-            // A revoked one may connect, to be told that it is: each of its calls is refused.
+            // A revoked client may connect so that it learns why: each of its calls is rejected.
             place.name(identity.as_ref(), &cancel)?;
             (io, identity)
         }

@@ -1,5 +1,5 @@
-//! Vetting of a whole upload in one call, for drivers without a wire: the simulation vets what its
-//! virtual workers send with the functions that the service uses.
+//! Validates a whole upload in one call. The simulator uses this to apply the same checks as the upload
+//! service, without a network.
 
 use crate::{
     machine::Refusal,
@@ -12,11 +12,11 @@ use proto::{
     v1::{ElementType, RejectReason, UploadHeader},
 };
 
-/// Checks header, length, digest and values, in the order in which the service comes to know them.
-/// `values`: the vectors of an upload end to end, for a model of `length` scalars.
+/// Checks an upload's header, length, digest and values, in the same order as the upload service. `values`
+/// holds its concatenated vectors, for a model with `length` parameters.
 ///
 /// # Errors
-/// With the first reason not to count the upload, and what exactly is wrong.
+/// Returns the first reason to reject the upload, with details.
 pub fn vet(
     header: &UploadHeader,
     values: &[f32],
@@ -53,11 +53,11 @@ pub fn vet(
     Ok(facts)
 }
 
-/// Checks an upload that never left the process as [`vet`] checks one that did: there are no bytes to compare
-/// with a digest, and its vectors need not lie end to end.
+/// Checks an in-process upload like [`vet`]. There is no digest to compare, and the vectors are passed
+/// separately.
 ///
 /// # Errors
-/// With the first reason not to count the upload, and what exactly is wrong.
+/// Returns the first reason to reject the upload, with details.
 pub fn vet_local(
     header: &UploadHeader,
     upload: &Vectors,

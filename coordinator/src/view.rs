@@ -1,4 +1,4 @@
-//! How runs look to people and programs: summaries, details, log lines.
+//! Formats the status of runs for operators and clients: summaries, details and log lines.
 
 use crate::{
     Clock,
@@ -12,13 +12,13 @@ use proto::{
 };
 use std::collections::BTreeMap;
 
-/// Members of a cohort that a page names.
+/// The most cohort members that the dashboard lists by name.
 const NAMED: usize = 200;
 
-/// Missing workers that a summary names.
+/// The most missing workers that a summary names.
 const MISSING: usize = 10;
 
-/// A run in a list. `unfit`: connected workers that cannot take part, and why.
+/// Builds a run's summary. `unfit` holds the connected workers that cannot take part, with their reasons.
 pub(crate) fn summary(
     record: &RunRecord,
     machine: &Machine,
@@ -57,7 +57,7 @@ pub(crate) fn summary(
     }
 }
 
-/// Names the workers whose owners are waited for in a secure round, and why.
+/// Describes the workers whose site owners a secure round waits for, and why.
 fn awaited_owners(machine: &Machine) -> String {
     let (workers, details): (Vec<&str>, Vec<&str>) = machine.objections().unzip();
     let Some(detail) = details.first() else { return String::new() };
@@ -68,7 +68,7 @@ fn awaited_owners(machine: &Machine) -> String {
     )
 }
 
-/// Names the workers that are waited for at the end of a secure round.
+/// Describes the helpers that a secure round waits for.
 fn awaited_helpers(machine: &Machine) -> String {
     let Some((workers, needed)) = machine.awaited_helpers() else { return String::new() };
     let named = workers
@@ -82,7 +82,7 @@ fn awaited_helpers(machine: &Machine) -> String {
     )
 }
 
-/// Reason why a run waits.
+/// Explains why a run is waiting.
 fn missing(record: &RunRecord, machine: &Machine, unfit: &BTreeMap<String, String>) -> String {
     let few = "not enough eligible workers are connected";
     if let Some(census) = machine.census() {
@@ -129,7 +129,8 @@ fn missing(record: &RunRecord, machine: &Machine, unfit: &BTreeMap<String, Strin
     )
 }
 
-/// How many workers a round needs, and who is away; if nobody has been there before, who is there.
+/// Describes how many workers a round needs and which are missing. If no known worker is missing, lists the
+/// connected ones.
 fn who_is_missing(machine: &Machine) -> String {
     let named = |workers: Vec<&String>| {
         let more = if workers.len() > MISSING { " and others" } else { "" };
@@ -157,7 +158,7 @@ fn model_name(record: &RunRecord) -> String {
     value["kind"].as_str().unwrap_or("unknown").to_owned()
 }
 
-/// End that the state of a stored run stands for.
+/// Converts a stored run's state to its outcome.
 pub(crate) fn end_of(state: &Stored) -> End {
     match state {
         Stored::Cancelled {} => End::Cancelled,
@@ -167,7 +168,7 @@ pub(crate) fn end_of(state: &Stored) -> End {
     }
 }
 
-/// Everything about a run, with its workers' progress and its rejections by reason.
+/// Builds a run's full status, including worker progress and rejection counts.
 pub(crate) fn detail(
     summary: v1::RunSummary,
     record: &RunRecord,
@@ -191,7 +192,7 @@ pub(crate) fn detail(
     }
 }
 
-/// Cohort of the present round as a page shows it: everybody by state, and some by name.
+/// Builds the dashboard's view of the current cohort: counts by state, and some members by name.
 pub(crate) fn cohort(
     machine: &Machine,
     progress: &BTreeMap<String, String>,
@@ -225,7 +226,7 @@ fn members(machine: &Machine, progress: &BTreeMap<String, String>) -> impl Itera
         progress: if helpers.contains(worker) {
             "asked to help to take the masks off".to_owned()
         } else {
-            // The last words of who has done its part are from before that.
+            // The last progress report of a worker that has finished is out of date.
             let said = progress.get(worker).filter(|_| *member == Member::Training);
             on_version(machine, worker, said.map_or("", String::as_str))
         },
@@ -233,7 +234,7 @@ fn members(machine: &Machine, progress: &BTreeMap<String, String>) -> impl Itera
     cohort.chain(buffered(machine))
 }
 
-/// A worker's progress, and without rounds the version that it trains.
+/// Formats a worker's progress, with its model version in an asynchronous run.
 fn on_version(machine: &Machine, worker: &str, progress: &str) -> String {
     match machine.async_state().and_then(|async_state| async_state.tasks.get(worker)) {
         Some(version) if progress.is_empty() => format!("version {version}"),
@@ -242,7 +243,7 @@ fn on_version(machine: &Machine, worker: &str, progress: &str) -> String {
     }
 }
 
-/// Updates that wait for a version in a run without rounds; their workers may train on.
+/// Lists the buffered updates of an asynchronous run. Their workers may already be training again.
 fn buffered(machine: &Machine) -> impl Iterator<Item = v1::CohortMember> {
     let buffer = machine.async_state().map(|async_state| async_state.buffer.as_slice()).unwrap_or_default();
     buffer.iter().map(|update| v1::CohortMember {
@@ -262,7 +263,7 @@ fn member_label(member: Member, connected: bool) -> &'static str {
     }
 }
 
-/// A worker's progress in words.
+/// Formats a worker's progress report.
 pub(crate) fn progress(progress: &v1::Progress) -> String {
     let phase = match progress.phase() {
         v1::Phase::Fetching => "fetching",
@@ -271,7 +272,7 @@ pub(crate) fn progress(progress: &v1::Progress) -> String {
         v1::Phase::Unspecified => "working",
     };
     if progress.due == 0 {
-        // How much is due would tell something of the worker's data.
+        // The worker withholds the total if it would reveal something about its data.
         return phase.to_owned();
     }
     match progress.phase() {
@@ -284,8 +285,8 @@ pub(crate) fn progress(progress: &v1::Progress) -> String {
     }
 }
 
-/// One log line for an event, as people read it, with its fields as JSON in `facts`: what an operator must act on is
-/// a warning.
+/// Logs an event as a readable line, with its fields as JSON in `facts`. Events that may need an operator's
+/// action are warnings.
 pub(crate) fn log_event(run: &str, event: &RunEvent) {
     let line = page::events::line(event);
     let facts = serde_json::to_string(event).unwrap_or_default();

@@ -1,23 +1,23 @@
-//! The audit log: who did what, appended in the same transaction as what was done. Each line carries
-//! the digest of the line before, so that a line that was changed or removed later is found.
+//! The audit log of who did what. An entry is appended in the same transaction as the change that it records.
+//! Each entry contains the digest of the previous one, so later changes or deletions can be detected.
 
 use serde::{Deserialize, Serialize};
 
-/// Closed list of what is recorded.
+/// The kinds of action that the audit log records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// The coordinator began to serve.
+    /// The coordinator started.
     Started,
-    /// The coordinator stopped in order.
+    /// The coordinator shut down cleanly.
     Stopped,
-    /// A token was made.
+    /// A join token was created.
     TokenCreated,
-    /// A machine joined, or was not let in.
+    /// A machine enrolled, or failed to.
     Enrolled,
     /// A certificate was renewed.
     Renewed,
-    /// A holder's certificates were ended.
+    /// A subject's certificates were revoked.
     Revoked,
     /// A run was submitted.
     Submitted,
@@ -27,64 +27,65 @@ pub enum Action {
     Resumed,
     /// A run was cancelled.
     Cancelled,
-    /// A finished run got more rounds.
+    /// A finished run was extended.
     Extended,
-    /// A run was ordered to be trained again without a worker.
+    /// An operator requested that a run be retrained without a worker.
     Forget,
-    /// A run was trained again without a worker, and has taken the place of the old one.
+    /// A retrained run finished and replaced the old one.
     Retrained,
-    /// A model was taken away.
+    /// A model was exported.
     Exported,
-    /// A worker was put into quarantine.
+    /// A worker was quarantined.
     Quarantined,
     /// A worker was released from quarantine.
     Released,
-    /// A copy of everything was taken away.
+    /// A backup was taken.
     BackedUp,
-    /// The coordinator began with a copy of its data.
+    /// The coordinator is running from a restored copy of its data.
     Restored,
-    /// A privacy ledger counts anew, on an operator's word.
+    /// An operator reset a privacy ledger.
     LedgerReset,
-    /// Calls that their caller may not make.
+    /// A call was denied.
     Denied,
 }
 
-/// One line.
+/// One entry of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Milliseconds since 1970.
     pub time_ms: u64,
-    /// `operator anna`; `-` for the coordinator itself, `?` for a caller without a certificate.
+    /// The caller, such as `operator anna`. `-` is the coordinator itself, and `?` is a caller without a
+    /// certificate.
     pub who: String,
     /// Address that the caller connected from; empty for the coordinator itself.
     pub address: String,
-    /// Deed that is recorded.
+    /// The recorded action.
     pub action: Action,
-    /// Holder, run or file that the deed concerns.
+    /// The certificate subject, run or file that the action concerns.
     pub subject: String,
-    /// `ok`, or why not.
+    /// `ok`, or the reason for the failure.
     pub outcome: String,
-    /// Digest of the line before, hexadecimal; empty in the first.
+    /// The hexadecimal digest of the previous entry. Empty in the first entry.
     pub previous: String,
 }
 
-/// Entry of the audit log that has no time and no place in the log yet.
+/// An audit entry that has not been timestamped and appended yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
     /// Caller, named as in [`Entry::who`].
     pub who: String,
     /// Address that the caller connected from; empty for the coordinator itself.
     pub address: String,
-    /// Deed that is recorded.
+    /// The recorded action.
     pub action: Action,
-    /// Holder, run or file that the deed concerns.
+    /// The certificate subject, run or file that the action concerns.
     pub subject: String,
-    /// `ok`, or why not.
+    /// `ok`, or the reason for the failure.
     pub outcome: String,
 }
 
 impl Note {
-    /// Something that the coordinator did by itself.
+    /// Creates a note for an action that the coordinator took itself.
     pub fn own(action: Action, subject: impl Into<String>) -> Self {
         Self {
             who: "-".into(),
@@ -101,14 +102,14 @@ impl Note {
         Self { outcome: outcome.into(), ..self }
     }
 
-    /// Makes the line of the log, after the line with the digest `previous`.
+    /// Converts the note to the entry that follows the one with digest `previous`.
     pub(crate) fn entry(self, time_ms: u64, previous: String) -> Entry {
         let Self { who, address, action, subject, outcome } = self;
         Entry { time_ms, who, address, action, subject, outcome, previous }
     }
 }
 
-/// The digest that the next line carries.
+/// Returns the digest of an entry, which the next entry contains.
 pub fn digest(body: &str) -> String {
     blake3::hash(body.as_bytes()).to_string()
 }

@@ -1,4 +1,4 @@
-//! Open connections, by whom: for the limits, and so that a revocation can end them at once.
+//! Tracks open connections by identity, to enforce limits and to close them at once on revocation.
 
 use crate::store::Holder;
 use identity::Identity;
@@ -24,7 +24,7 @@ pub(crate) struct Connections {
     max: usize,
 }
 
-/// One connection's place; given back when dropped.
+/// One connection's slot within the limits, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot {
     open: Arc<Mutex<Open>>,
@@ -47,7 +47,7 @@ impl Connections {
         Self { open: Arc::default(), max }
     }
 
-    /// A place for a connection that has said nothing yet; an error names the limit.
+    /// Reserves a slot for a new, unidentified connection. The error names the limit that was reached.
     pub(crate) fn enter(&self) -> Result<ConnectionSlot, String> {
         let mut open = lock(&self.open);
         if open.total >= self.max {
@@ -57,7 +57,7 @@ impl Connections {
         Ok(ConnectionSlot { open: Arc::clone(&self.open), taken: Taken::Total })
     }
 
-    /// Ends every connection of a holder; gives their number.
+    /// Closes all connections of a subject, and returns their number.
     pub(crate) fn cut(&self, holder: &Holder) -> usize {
         let open = lock(&self.open);
         let Some(connections) = open.named.get(holder) else { return 0 };
@@ -65,14 +65,15 @@ impl Connections {
         connections.len()
     }
 
-    /// Open connections of a holder.
+    /// Returns the number of a subject's open connections.
     pub(crate) fn of(&self, holder: &Holder) -> usize {
         lock(&self.open).named.get(holder).map_or(0, BTreeMap::len)
     }
 }
 
 impl ConnectionSlot {
-    /// The connection turned out to be somebody's, or nobody's; an error names the limit.
+    /// Assigns the connection to an identity, or marks it as anonymous. The error names the limit that was
+    /// reached.
     pub(crate) fn name(
         &mut self,
         identity: Option<&Identity>,

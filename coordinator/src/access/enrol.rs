@@ -1,5 +1,5 @@
-//! Tokens, enrolment, renewal, revocation: what is decided, and made durable together with its line in
-//! the audit log.
+//! Join tokens, enrolment, renewal and revocation. Each change is stored in one transaction with its audit
+//! entry.
 
 use super::{Access, Closed, audit::Action, lock, noted, who};
 use crate::{
@@ -20,14 +20,15 @@ use std::{
 };
 use tonic::Status;
 
-/// A certificate whose beginning is later than that was issued by a clock that ran ahead.
+/// The allowed clock skew in seconds. A certificate dated further in the future was issued by a clock that
+/// ran ahead.
 const CLOCKS_DIFFER_S: u64 = 300;
 
-/// How many enrolments are let through: so many a minute, and as many at once.
+/// A token bucket that limits enrolments to `per_minute`, with bursts of the same size.
 #[derive(Debug)]
 pub(super) struct Bucket {
     per_minute: u32,
-    /// Enrolments that are left, in sixtieths of one.
+    /// The remaining allowance, in sixtieths of an enrolment.
     tokens: u64,
     at: u64,
 }
@@ -37,7 +38,7 @@ impl Bucket {
         Self { per_minute, tokens: u64::from(per_minute) * 60, at: 0 }
     }
 
-    /// Takes one, if there is one at `now` (seconds).
+    /// Takes one enrolment from the allowance at time `now` (in seconds). Returns false if none is left.
     fn take(&mut self, now: u64) -> bool {
         let most = u64::from(self.per_minute) * 60;
         let gained = now.saturating_sub(self.at).saturating_mul(u64::from(self.per_minute));
@@ -51,7 +52,7 @@ impl Bucket {
     }
 }
 
-/// The wire's role of ours.
+/// Converts a `Role` to its protobuf value.
 pub(crate) fn role_of(role: Role) -> v1::Role {
     match role {
         Role::Worker => v1::Role::Worker,
@@ -86,7 +87,7 @@ fn refused(why: impl Into<String>) -> Status {
 }
 
 impl Access {
-    /// A new token.
+    /// Creates a join token.
     pub(crate) fn create_token(
         &self,
         peer: &Peer,
@@ -96,7 +97,7 @@ impl Access {
         let role = role_from(request.role())?;
         let name = match request.name.strip_suffix('*') {
             _ if request.name.is_empty() => None,
-            // The part in place of the star makes it a name.
+            // Validate the prefix by replacing the star with a sample character.
             Some(beginning) => name_from(&format!("{beginning}0")).map(|_| Some(request.name.clone()))?,
             None => Some(name_from(&request.name)?),
         };
@@ -133,7 +134,7 @@ impl Access {
         Ok(v1::JoinToken { token: token.text(), id: token.id(), expires: record.expires })
     }
 
-    /// A certificate for a token.
+    /// Issues a certificate in exchange for a join token.
     pub(crate) fn enrol(&self, peer: &Peer, request: &v1::EnrolRequest) -> Result<v1::Certificate, Status> {
         let done = self.try_enrol(peer, request);
         if done.is_err() {
@@ -142,7 +143,7 @@ impl Access {
         done
     }
 
-    /// Enrolments that were refused since the start.
+    /// Returns the number of rejected enrolments since startup.
     pub(crate) fn enrolments_refused(&self) -> u64 {
         self.enrolments_refused.load(Ordering::Relaxed)
     }
@@ -173,7 +174,7 @@ impl Access {
         let key = key_of(&request.request)?;
         let unknown = || refused("the token is not known here, or has expired; ask an operator for another");
         let token = tables.token(&request.token_id)?.ok_or_else(unknown)?;
-        // Digests are compared, so that the time it takes tells nothing about the secret.
+        // Compare digests, so that timing reveals nothing about the secret.
         if token.digest != Token::digest(&request.secret) || token.expires < now {
             return Err(unknown());
         }
@@ -221,7 +222,7 @@ impl Access {
         Ok(certificate)
     }
 
-    /// Another certificate for its holder, who was let through the guard.
+    /// Issues a new certificate to a caller that the access layer has authenticated.
     pub(crate) fn renew(&self, peer: &Peer, request: &v1::RenewRequest) -> Result<v1::Certificate, Status> {
         let closed = self.closed()?;
         let identity = peer.identity.as_ref().ok_or_else(|| refused("only a holder can renew"))?;
@@ -236,7 +237,7 @@ impl Access {
         })
     }
 
-    /// Ends all certificates of a holder and its connections.
+    /// Revokes all certificates of a subject and closes its connections.
     pub(crate) fn revoke(
         &self,
         peer: &Peer,
@@ -245,7 +246,7 @@ impl Access {
         let closed = self.closed()?;
         let holder = Holder { role: role_from(request.role())?, name: name_from(&request.name)? };
         let (until, voided_tokens) = self.store.access().change::<_, Status>(|tables| {
-            // A clock that runs behind shows less than what was issued before.
+            // If the clock is behind, the current time may precede the last issue time.
             let issued = tables.holder(&holder)?.map_or(0, |record| record.issued);
             let until = Clock::wall_s().max(issued);
             let voided = tables.revoke(&holder, until)?;
@@ -267,7 +268,7 @@ impl Access {
         Ok(summary(&holder, record.as_ref(), until, cut))
     }
 
-    /// Everybody who has a certificate, and unused tokens.
+    /// Lists all certificate subjects and the unused tokens.
     pub(crate) fn identities(&self) -> Result<v1::IdentityList, Status> {
         let closed = self.closed()?;
         let mut holders = self.store.access().holders()?;
@@ -295,8 +296,8 @@ impl Access {
 }
 
 impl Access {
-    /// Certificates of the authority, the coordinator, workers and relays that count; none in plaintext. A worker whose
-    /// certificate has ended needs a token, and is none of them.
+    /// Lists the valid certificates of the CA, the coordinator, workers and relays. The list is empty without
+    /// TLS. A worker with an expired certificate is left out, because it must enrol again.
     pub(crate) fn certificates(&self) -> Result<Vec<Certificate>, StoreError> {
         let Some(closed) = &self.closed else { return Ok(Vec::new()) };
         let authority =
@@ -320,10 +321,10 @@ impl Access {
 }
 
 impl Closed {
-    /// Seconds since 1970, for what is issued.
+    /// Returns the issue time for a token or certificate, in seconds since 1970.
     ///
     /// # Errors
-    /// If the clock was not set yet. That passes: callers try again.
+    /// Fails if the system clock has not been set yet. This is temporary, and callers retry.
     fn time(&self) -> Result<u64, Status> {
         let now = Clock::wall_s();
         if now >= self.authority.since() {
@@ -344,7 +345,7 @@ impl Closed {
     ) -> Result<v1::Certificate, Status> {
         let key = key_of(request)?;
         let now = self.time()?;
-        // Never as old as what was revoked.
+        // Date the certificate after any revocation, which would otherwise cover it.
         let from = now.max(self.revoked_until(holder).map_or(0, |until| until + 1));
         let validity = Validity::lasting(from, self.settings.certificate_s);
         let certificate = self
@@ -358,8 +359,8 @@ impl Closed {
         Ok(v1::Certificate { certificate: certificate.to_vec(), authority })
     }
 
-    /// Whether a certificate that was issued at `issued` is void. One that a clock which ran ahead has issued, before
-    /// its holder was revoked, seems to be newer than that.
+    /// Returns whether a certificate issued at `issued` is revoked. This includes one that only appears newer
+    /// than the revocation because the clock ran ahead when it was issued.
     pub(super) fn is_revoked(&self, holder: &Holder, issued: u64, now: u64) -> bool {
         self.revoked_until(holder)
             .is_some_and(|until| issued <= until || (until <= now && issued > now + CLOCKS_DIFFER_S))
@@ -377,7 +378,7 @@ fn summary(holder: &Holder, record: Option<&HolderRecord>, revoked: u64, open: u
     }
 }
 
-/// The digest by which a key is known.
+/// Returns the digest that identifies the key in a signing request.
 fn key_of(request: &[u8]) -> Result<String, Status> {
     if request.len() > limits::REQUEST_BYTES {
         let text = format!("a signing request of {} bytes, at most {}", request.len(), limits::REQUEST_BYTES);

@@ -1,4 +1,4 @@
-//! The tower layer that every call passes: who is it, and may it do this?
+//! The tower layer that authenticates and authorises every call.
 
 use super::Access;
 use crate::transport::Peer;
@@ -14,7 +14,7 @@ use tonic::{
 };
 use tower::{Layer, Service};
 
-/// Puts [`AccessFilter`] around a service.
+/// Wraps a service in an [`AccessFilter`].
 #[derive(Debug, Clone)]
 pub(crate) struct AccessLayer(pub(crate) Arc<Access>);
 
@@ -26,7 +26,7 @@ impl<S> Layer<S> for AccessLayer {
     }
 }
 
-/// Lets a call through or answers it with the reason why not.
+/// Passes an authorised call to the inner service, and answers any other with an error.
 #[derive(Debug, Clone)]
 pub(crate) struct AccessFilter<S> {
     access: Arc<Access>,

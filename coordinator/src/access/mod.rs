@@ -1,7 +1,8 @@
-//! Access to the coordinator: its certificate authority, the check of every call, and what is decided about tokens,
-//! certificates and revocations.
+//! Access control: the coordinator's certificate authority, the authorisation of each call, and the
+//! management of tokens, certificates and revocations.
 //!
-//! Without an authority (plaintext) nobody can be told from anybody, and every call is let through.
+//! Without a certificate authority, the coordinator serves plaintext. Callers then cannot be identified, and
+//! every call is allowed.
 
 pub mod audit;
 mod connections;
@@ -31,18 +32,18 @@ use std::{
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// Seconds in which a denial is written into the audit log once.
+/// An identical denial is written to the audit log at most once in this many seconds.
 const DENIAL_S: u64 = 60;
-/// Different denials that are remembered for that.
+/// The maximum number of recent denials that are remembered.
 const DENIALS: usize = 1_024;
-/// Complaints about strangers are logged so often at most.
+/// The minimum interval between warnings about unauthenticated connections.
 const COMPLAINT_MS: u64 = 1_000;
-/// Certificates are checked so often for whether they must be renewed.
+/// The interval between checks of whether the coordinator's certificate needs renewal.
 const RENEWAL_CHECK: Duration = Duration::from_secs(10);
-/// A short-lived one more often.
+/// The shortest such interval, used for short-lived certificates.
 const RENEWAL_CHECK_MIN: Duration = Duration::from_millis(500);
 
-/// Certificate authority of a coordinator with TLS, and the state that it needs.
+/// The certificate authority of a coordinator with TLS, and its related state.
 #[derive(Debug)]
 pub(crate) struct Closed {
     authority: Authority,
@@ -53,11 +54,11 @@ pub(crate) struct Closed {
     enrolments: Mutex<enrol::Bucket>,
 }
 
-/// Access to one coordinator.
+/// The access control state of one coordinator.
 #[derive(Debug)]
 pub(crate) struct Access {
     closed: Option<Closed>,
-    /// Whether runs are steered at another coordinator, above this one.
+    /// Whether this is a relay, whose runs are controlled at the upstream coordinator.
     pub(crate) is_relay: bool,
     store: Arc<Store>,
     clock: Clock,
@@ -72,7 +73,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Access {
-    /// Opens access as configured; with an authority, a certificate for the coordinator itself is issued at once.
+    /// Sets up access control. With TLS, this also issues the coordinator's certificate.
     pub(crate) fn open(config: &Config, store: Arc<Store>, clock: Clock) -> Result<Self, String> {
         let closed = match &config.tls {
             None => None,
@@ -94,7 +95,7 @@ impl Access {
         &self.connections
     }
 
-    /// Whether everybody may do everything.
+    /// Returns whether the coordinator serves plaintext and allows every call.
     pub(crate) fn is_open(&self) -> bool {
         self.closed.is_none()
     }
@@ -111,7 +112,7 @@ impl Access {
         })
     }
 
-    /// Lets a call through, or says why not.
+    /// Authorises a call, or returns the reason for denying it.
     pub(crate) fn admit(&self, peer: &Peer, path: &str) -> Result<(), Status> {
         if self.is_relay && path.starts_with("/starling.v1.Operator/") {
             let why = "this is a relay: runs and workers are steered at the coordinator above it";
@@ -141,7 +142,7 @@ impl Access {
         }
     }
 
-    /// Whether somebody may look, and change nothing.
+    /// Checks that a caller has read-only access or more.
     pub(crate) fn may_read(&self, who: Option<&Identity>) -> Result<(), IdentityError> {
         let Some(closed) = &self.closed else { return Ok(()) };
         let who = who.ok_or(IdentityError::NoReader)?;
@@ -168,7 +169,7 @@ impl Access {
         code.status(why)
     }
 
-    /// Writes into the audit log, beside whatever goes on.
+    /// Writes an audit entry in the background.
     pub(crate) fn note(&self, note: Note) {
         let store = Arc::clone(&self.store);
         let time_ms = Clock::unix_ms();
@@ -179,7 +180,7 @@ impl Access {
         });
     }
 
-    /// Logs something about strangers, but not each of a flood.
+    /// Logs a warning about an unauthenticated connection, with rate limiting.
     pub(crate) fn complain(&self, what: &str) {
         let now = self.clock.now();
         let mut complaints = lock(&self.complaints);
@@ -192,7 +193,7 @@ impl Access {
         tracing::warn!(more, "{what}");
     }
 
-    /// Renews the coordinator's own certificate in time, until told to stop.
+    /// Renews the coordinator's certificate before it expires, until `stop` is cancelled.
     pub(crate) async fn keep_current(self: Arc<Self>, health: Health, stop: CancellationToken) {
         let Some(closed) = &self.closed else { return };
         let life = Duration::from_secs(closed.settings.certificate_s);
@@ -212,9 +213,10 @@ impl Access {
                 );
                 continue;
             }
-            // One that was issued by a clock that ran ahead is not valid yet.
+            // Also renew if `now` precedes `issued`: a certificate issued by a clock that ran ahead is not
+            // valid yet.
             if now >= issued && now < closed.renewal_due(issued) {
-                // The clock may have shown a time after the authority's end.
+                // Clear an earlier failure from when the clock showed a time after the CA's expiry.
                 health.works(crate::health::Component::Certificate);
                 continue;
             }
@@ -249,7 +251,7 @@ impl Closed {
         Ok(Self { authority, current, acceptor, settings, revoked, enrolments })
     }
 
-    /// Two thirds of the coordinator's certificate after its issue.
+    /// Returns the renewal time of the coordinator's certificate, two thirds into its lifetime.
     fn renewal_due(&self, issued: u64) -> u64 {
         issued + self.settings.certificate_s * 2 / 3
     }
@@ -263,7 +265,8 @@ impl Closed {
         self.revoked.read().unwrap_or_else(PoisonError::into_inner).get(holder).copied()
     }
 
-    /// Whether a certificate, whose signature was checked in the handshake, still counts.
+    /// Checks that a certificate is neither expired nor revoked. The handshake has already verified its
+    /// signature.
     fn valid(&self, identity: &Identity, now: u64) -> Result<(), IdentityError> {
         if identity.not_after <= now {
             return Err(IdentityError::Expired(identity.to_string()));
@@ -278,7 +281,7 @@ impl Closed {
 
 fn own(authority: &Authority, settings: &Tls, now: u64) -> Result<Bundle, String> {
     let validity = if now < authority.since() {
-        // Nobody knows the time. One that holds whatever it is lets workers in until the clock is set.
+        // The clock is not set. Use the CA's whole lifetime, so that workers can connect in the meantime.
         Validity { from: authority.since(), until: authority.until() }
     } else {
         Validity::lasting(now, settings.certificate_s)
@@ -287,7 +290,7 @@ fn own(authority: &Authority, settings: &Tls, now: u64) -> Result<Bundle, String
         .map_err(|error| error.to_string())
 }
 
-/// Whether a peer may speak as this worker.
+/// Checks that a peer may act as this worker.
 pub(crate) fn speaks_for(peer: &Peer, worker: &str) -> Result<(), String> {
     match &peer.identity {
         None => Ok(()),
@@ -299,7 +302,7 @@ pub(crate) fn speaks_for(peer: &Peer, worker: &str) -> Result<(), String> {
     }
 }
 
-/// Whether a worker is one of a relay's: its name tells.
+/// Checks that a worker's name places it behind this relay.
 pub(crate) fn of_region(relay: &str, worker: &str) -> Result<(), String> {
     if worker.strip_prefix(relay).is_some_and(|rest| rest.starts_with('.')) {
         return Ok(());
@@ -307,14 +310,14 @@ pub(crate) fn of_region(relay: &str, worker: &str) -> Result<(), String> {
     Err(format!("names of workers behind relay `{relay}` begin with `{relay}.`; this one is `{worker}`"))
 }
 
-/// A caller, as the audit log names it.
+/// Returns a caller's name for the audit log.
 pub(crate) fn who(peer: &Peer) -> String {
     peer.identity
         .as_ref()
         .map_or_else(|| "?".to_owned(), |identity| format!("{} {}", identity.role, identity.name))
 }
 
-/// Note for the audit log about the deed of a caller.
+/// Creates an audit note for a caller's action.
 pub(crate) fn noted(peer: &Peer, action: Action, subject: impl Into<String>) -> Note {
     Note {
         who: who(peer),

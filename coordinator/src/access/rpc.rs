@@ -1,16 +1,16 @@
-//! The calls that each role may make: the one table. A call that is not in it is refused, so that a new one
-//! must be thought of here.
+//! The table of which roles may make which calls. Unlisted calls are denied, so every new call must be added
+//! here.
 
 use identity::Role;
 
-/// Callers that may make a call.
+/// The callers that may make a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Allowed {
-    /// Everybody.
+    /// Any caller, even without a certificate.
     All,
-    /// Whoever has a certificate.
+    /// Any caller with a valid certificate.
     Known,
-    /// Holders of one of these roles.
+    /// Callers with one of these roles.
     Roles(&'static [Role]),
 }
 
@@ -20,7 +20,7 @@ const WORKERS: Allowed = Allowed::Roles(&[Role::Worker, Role::Relay]);
 
 const RULES: &[(&str, Allowed)] = &[
     ("/grpc.health.v1.Health/", Allowed::All),
-    // Its token stands for a certificate.
+    // The join token authenticates this call instead of a certificate.
     ("/starling.v1.Access/Enrol", Allowed::All),
     ("/starling.v1.Access/Renew", Allowed::Known),
     ("/starling.v1.Access/CreateToken", OPERATORS),
@@ -50,7 +50,7 @@ const RULES: &[(&str, Allowed)] = &[
     ("/grpc.reflection.v1.ServerReflection/", Allowed::Known),
 ];
 
-/// Callers that may call a path; `None`: nothing of that name is served.
+/// Returns the callers that may call this path, or `None` if it is not served.
 pub(crate) fn allowed(path: &str) -> Option<Allowed> {
     RULES
         .iter()
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     #[test]
     fn every_call_has_its_rule_and_every_rule_its_call() {
-        // Peers have a table of their own, and providers of models are nobody's here.
+        // The coordinator serves neither the peer service, which has its own table, nor the provider service.
         let others = ["/starling.v1.Peers/", "/starling.v1.Provider/"];
         let own = |path: &String| !others.iter().any(|other| path.starts_with(other));
         let served: Vec<String> = proto::calls().into_iter().filter(own).collect();

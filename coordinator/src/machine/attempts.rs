@@ -1,17 +1,17 @@
-//! Asking for the updates of the open round: its cohort first, then substitutes, then members that have refused, are late
-//! or object.
+//! Requests updates for the open round: first from the cohort, then from substitutes, and then again from
+//! members that declined, are late or failed a secure-aggregation check.
 //!
-//! Substitutes are durable before they hear of it, and every attempt has armed the timer that ends it. When the round
-//! closes is for `lifecycle` to say.
+//! Substitutes are persisted before they get an assignment, and every attempt sets the timer that ends it.
+//! `lifecycle` decides when the round closes.
 
 use super::{Action, Member, Millis, Rules, open_round::OpenRound, pace::Pace, roster::Roster};
 use algorithms::cohort;
 use proto::{event::RunEvent, v1::AbandonReason};
 
-/// Pause before all members who have refused are asked again.
+/// The delay before a cohort in which every member declined is asked again.
 const PAUSE: Millis = 2_000;
 
-/// The parts of the machine that asking for updates needs.
+/// A view of the parts of the state machine that are needed to request updates.
 pub(super) struct Attempts<'a> {
     pub(super) rules: &'a Rules,
     pub(super) now: Millis,
@@ -21,7 +21,7 @@ pub(super) struct Attempts<'a> {
 }
 
 impl Attempts<'_> {
-    /// Sets the deadline of a round that opens, and asks its cohort.
+    /// Sets the deadline of a new round and sends assignments to its cohort.
     pub(super) fn begin(&mut self, out: &mut Vec<Action>) {
         self.open.opened_at = self.now;
         self.open.shortfalls = 0;
@@ -39,13 +39,13 @@ impl Attempts<'_> {
         }
     }
 
-    /// Asks a member for its update.
+    /// Sends a cohort member its assignment.
     pub(super) fn assign(&mut self, worker: &str, out: &mut Vec<Action>) {
         let task = self.pace.task_of(worker, self.open);
         self.open.assign(worker, task, self.roster, self.now, out);
     }
 
-    /// Publishes whoever has come to a standstill, and looks again when the next one may have.
+    /// Reports newly stalled workers and schedules the next stall check.
     pub(super) fn look(&mut self, out: &mut Vec<Action>) {
         for worker in self.stuck_among(&self.open.names()) {
             let Some(seconds) = self.open.motions.name(&worker, self.now) else { continue };
@@ -56,12 +56,12 @@ impl Attempts<'_> {
         self.open.arm_motion(next, out);
     }
 
-    /// Members of `workers` that are connected and stand still.
+    /// Returns those of `workers` that are connected but make no progress.
     pub(super) fn stuck_among(&self, workers: &[String]) -> Vec<String> {
         self.open.stuck_among(workers, self.roster, self.now, self.rules)
     }
 
-    /// Asks substitutes for a round that is short and waits for nobody.
+    /// Assigns substitutes when the round has too few updates and no member is still training.
     pub(super) fn ask_substitutes(&mut self, out: &mut Vec<Action>) {
         self.open.attempt += 1;
         let substitutes = self.substitutes();
@@ -78,8 +78,8 @@ impl Attempts<'_> {
         }
     }
 
-    /// Ends the attempt soon if every member has refused: nobody is left to wait for. Who joins meanwhile has the whole
-    /// rest of the round's time.
+    /// Ends the attempt early if every member has declined, because no update can arrive. A worker that joins
+    /// meanwhile still gets the rest of the round's time.
     fn end_attempt(&mut self, out: &mut Vec<Action>) {
         let at = self.now + PAUSE;
         if at < self.open.deadline_at && self.open.is_in_vain(self.roster, self.rules) {
@@ -87,7 +87,7 @@ impl Attempts<'_> {
         }
     }
 
-    /// Workers outside the cohort that stand in for missing ones.
+    /// Samples workers outside the cohort to replace the missing updates.
     pub(super) fn substitutes(&self) -> Vec<String> {
         if self.rules.rate.is_some() || self.rules.secure {
             return Vec::new();
@@ -100,7 +100,7 @@ impl Attempts<'_> {
         drawn.into_iter().map(str::to_owned).collect()
     }
 
-    /// Makes substitutes members, durably before they hear of it.
+    /// Adds substitutes to the cohort, and persists that before they get assignments.
     fn enlist(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
         out.push(Action::Publish(RunEvent::RoundShort {
             round: self.open.round,
@@ -113,7 +113,8 @@ impl Attempts<'_> {
         out.push(Action::Persist);
     }
 
-    /// Sets a new deadline for the same round: refused members are asked again, substitutes join.
+    /// Starts another attempt at the same round: sets a new deadline, adds substitutes and reassigns every
+    /// member without an accepted update.
     pub(super) fn ask_again(&mut self, substitutes: &[String], out: &mut Vec<Action>) {
         self.enlist(substitutes, out);
         let members = self.open.names();
@@ -124,7 +125,7 @@ impl Attempts<'_> {
             if is_counted || self.roster.is_quarantined(&worker) || !self.roster.is_connected(&worker) {
                 continue;
             }
-            // The same order again would change nothing for one that hangs.
+            // A stalled worker would ignore a repeated assignment, so cancel its job first.
             if stuck.contains(&worker) {
                 let worker = worker.clone();
                 let reason = AbandonReason::Deadline;
@@ -135,7 +136,7 @@ impl Attempts<'_> {
         }
     }
 
-    /// Asks the members that object once more, if that is due.
+    /// Reassigns the members that failed a secure-aggregation check, if their retry is due.
     pub(super) fn ask_objectors(&mut self, out: &mut Vec<Action>) {
         for worker in self.open.due_objectors(self.now, self.rules, out) {
             if self.roster.is_connected(&worker) {

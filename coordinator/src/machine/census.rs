@@ -1,37 +1,37 @@
-//! The schema of a run's data, where nobody has written it down: every worker that is there tells names, kinds and
-//! sums of its columns before the first round, and one schema for all follows from that.
+//! Schema negotiation for a run whose run file has no schema. Before the first round, each connected worker
+//! reports the names, types and sums of its columns, and the coordinator derives one common schema.
 //!
-//! Workers are asked once enough are there. Those that do not answer within [`PATIENCE_MS`] are left out, as are those
-//! that refuse, if enough others have told. Who comes later maps its data to the schema.
+//! Workers are asked once enough of them are connected. If enough have answered, those that decline or do not
+//! answer within [`PATIENCE_MS`] are left out. A worker that joins later maps its data to the schema.
 
 use super::{Action, Millis, Token, roster::Roster, states::Decline};
 use proto::{event::RunEvent, v1::AbandonReason};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time that workers have to read their data.
+/// The time that workers get to read and describe their data.
 const PATIENCE_MS: Millis = 60_000;
 
-/// Workers that are asked what their data look like.
+/// The state of schema negotiation: which workers were asked, and what they answered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Census {
     asked: BTreeSet<String>,
-    /// Descriptions, by worker.
+    /// The data descriptions received, by worker.
     told: BTreeMap<String, String>,
-    /// Workers that cannot tell, and why.
+    /// Workers that declined, each with its reason.
     refused: BTreeMap<String, String>,
-    /// Time at which the first was asked, or the last deadline passed.
+    /// The start of the current timeout: the first request, or the last expiry.
     since: Option<Millis>,
-    /// Whether the schema is being made.
+    /// Whether the descriptions were handed over to build the schema.
     is_over: bool,
 }
 
 impl Census {
-    /// Workers that have been asked and have not answered.
+    /// Returns the workers that were asked and have not answered.
     pub fn asked(&self) -> impl Iterator<Item = &str> {
         self.asked.iter().map(String::as_str)
     }
 
-    /// A worker that cannot tell, and why.
+    /// Returns one worker that declined, and its reason.
     pub fn refusal(&self) -> Option<(&str, &str)> {
         self.refused.iter().next().map(|(worker, why)| (worker.as_str(), why.as_str()))
     }
@@ -40,7 +40,7 @@ impl Census {
         self.asked.contains(worker) || self.told.contains_key(worker) || self.refused.contains_key(worker)
     }
 
-    /// Asks every connected worker that was not asked.
+    /// Sends the schema request to every connected worker that has not received it.
     pub(super) fn ask_all(&mut self, roster: &Roster, now: Millis, out: &mut Vec<Action>) {
         if self.is_over {
             return;
@@ -60,7 +60,7 @@ impl Census {
         out.push(Action::Arm { token: Token::Census { since: now }, at: now + PATIENCE_MS });
     }
 
-    /// Takes a worker's description; tells whether the worker was asked for it.
+    /// Records a worker's data description. Returns false if no request to it was pending.
     pub(super) fn describe(&mut self, worker: String, text: String) -> bool {
         let was_asked = self.asked.remove(&worker);
         if was_asked {
@@ -69,7 +69,7 @@ impl Census {
         was_asked
     }
 
-    /// Takes a refusal; false if it was none of this question.
+    /// Records that a worker declined the schema request. Returns false if no request to it was pending.
     pub(super) fn refuse(&mut self, worker: &str, decline: &Decline, out: &mut Vec<Action>) -> bool {
         let was_asked = self.asked.remove(worker);
         if was_asked {
@@ -79,19 +79,20 @@ impl Census {
         was_asked
     }
 
-    /// Lets a worker that is back be asked once more: it may have lost the question, or be mended.
+    /// Allows a reconnected worker to be asked again. It may have lost the request, or its problem may be
+    /// fixed.
     pub(super) fn forget(&mut self, worker: &str) {
         self.asked.remove(worker);
         self.refused.remove(worker);
     }
 
-    /// Leaves out a worker that is lost for good; tells whether it was waited for.
+    /// Stops waiting for a worker that is gone. Returns whether its answer was pending.
     pub(super) fn leave_out(&mut self, worker: &str) -> bool {
         self.asked.remove(worker)
     }
 
-    /// Stops asking, since the run is paused or over. Workers that were asked hear of it, and if the run is over
-    /// those that have answered, too.
+    /// Cancels the pending requests because the run is paused or has ended. If it has ended, also notifies
+    /// the workers that already answered.
     pub(super) fn stop(&mut self, reason: AbandonReason, roster: &Roster, out: &mut Vec<Action>) {
         self.since = None;
         let mut workers = std::mem::take(&mut self.asked);
@@ -103,7 +104,7 @@ impl Census {
         }
     }
 
-    /// Goes on without the workers that have not answered, if enough others have; tells whether it does.
+    /// Handles the timeout. If enough workers have answered, leaves out the rest and returns true.
     pub(super) fn expire(
         &mut self,
         since: Millis,
@@ -126,7 +127,7 @@ impl Census {
         true
     }
 
-    /// Ends the census if enough workers have told and nobody is waited for.
+    /// Ends the negotiation if enough workers have answered and no answer is pending.
     pub(super) fn close(&mut self, needed: usize, out: &mut Vec<Action>) {
         if !self.is_over && self.asked.is_empty() && self.told.len() >= needed.max(1) {
             self.is_over = true;
@@ -143,7 +144,7 @@ mod tests {
     };
     use proto::v1::DeclineReason;
 
-    /// Three workers are needed.
+    /// Returns a started machine that needs three workers.
     fn machine() -> Machine {
         let mut machine = Machine::new(rules(), Restored { needs_schema: true, ..Restored::default() });
         machine.handle(Event::Start, 0);

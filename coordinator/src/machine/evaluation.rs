@@ -1,13 +1,14 @@
-//! Evaluation of committed models: by workers, and by the criterion of a run that asks for its best round.
+//! Federated evaluation of committed models, and selection of the best round.
 //!
-//! In a federated evaluation workers judge the committed model on data of their own, and say numbers. What is kept
-//! of each is six numbers and the metrics that its model names itself, for as long as the evaluation lasts; what
-//! workers tell in detail is added up at once. It is a phase of the run rather than a part of training, so that the
-//! last model is evaluated, too.
+//! In federated evaluation, each worker evaluates the committed model on its local data and reports totals.
+//! Until the evaluation ends, the coordinator keeps six numbers and the custom metrics of each worker.
+//! Detailed results are summed on arrival. Evaluation is a separate phase of the run, so that the final model
+//! is evaluated too.
 //!
-//! Evaluations run beside the next round, so a round is judged later than it is committed. A run with
-//! `evaluation.stop` waits for them only where they may end it: so it ends after the same round however long an
-//! evaluation takes. Without rounds nobody can be held up; such a run ends as soon as it is known.
+//! Evaluations overlap with the next round, so a round's score arrives after its commit. A run with
+//! `evaluation.stop` waits for a score only if that score could end the run. It therefore stops after the
+//! same round however long evaluation takes. An asynchronous run cannot wait, and stops as soon as the score
+//! is known.
 
 use super::{Action, roster::Roster};
 use algorithms::evaluation::{
@@ -17,34 +18,34 @@ use proto::event::{self, ClientScores, PersonalScores, WorkerScores};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most predictions of one worker in an evaluation: sums over a fleet stay far below 2^64.
+/// The most predictions that one worker may report. This keeps the total over all workers far below 2^64.
 const PREDICTIONS_MAX: u64 = 1 << 40;
-/// Largest sum of losses of one worker: sums over a fleet stay finite.
+/// The largest loss sum that one worker may report. This keeps the total over all workers finite.
 const LOSS_MAX: f64 = 1e30;
 
-/// Sums over held-out predictions.
+/// Totals over the predictions on workers' held-out data.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Federated {
-    /// Predictions made.
+    /// Number of predictions.
     pub predictions: u64,
-    /// Right ones.
+    /// Number of correct predictions.
     pub correct: u64,
     /// Sum of the losses.
     pub loss_sum: f64,
 }
 
-/// Report of a worker on its evaluation.
+/// One worker's evaluation report.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Evaluated {
-    /// Sums for the committed model.
+    /// Totals for the global model.
     pub shared: Federated,
-    /// Metrics that the model names itself.
+    /// The model's custom metrics.
     pub metrics: Metrics,
-    /// Sums for the worker's personal model, in a run that has them.
+    /// Totals for the worker's personalised model, if the run has personalisation.
     pub personal: Option<Federated>,
-    /// Details for which the run asks beyond that.
+    /// Detailed results, if the run requests them.
     pub details: Option<Box<Details>>,
-    /// Consent of the worker's owner to showing the scores under its name.
+    /// Whether the site owner allows the scores to be shown under the worker's name.
     pub by_name: bool,
 }
 
@@ -78,23 +79,23 @@ impl Federated {
     }
 }
 
-/// Result of the workers' evaluation of a committed model.
+/// The combined result of a federated evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Findings {
-    /// Sums over all predictions.
+    /// Totals over all predictions.
     pub sums: Federated,
-    /// Spread of the scores over the workers, if any made a prediction.
+    /// The distribution of scores across workers. `None` if no worker made a prediction.
     pub clients: Option<Box<ClientScores>>,
-    /// Metrics that the model names itself, over all workers.
+    /// The model's custom metrics, combined over all workers.
     pub metrics: Metrics,
-    /// Spread of each of these metrics over the workers.
+    /// The distribution of each custom metric across workers.
     pub spreads: BTreeMap<String, Spread>,
-    /// Scores of the workers that may be named.
+    /// The scores of the workers that agreed to be named.
     pub by_worker: BTreeMap<String, WorkerScores>,
 }
 
 impl Findings {
-    /// Writes the findings into the round's line.
+    /// Writes the results into the round's metrics record.
     pub fn tell(self, line: &mut event::Metrics) {
         let Self { sums, clients, metrics, spreads, by_worker } = self;
         line.clients = clients;
@@ -105,7 +106,7 @@ impl Findings {
     }
 }
 
-/// Loss and accuracy: as the model measures them by name, or else from the sums.
+/// Returns the loss and accuracy from the custom metrics if they include them, and otherwise from the totals.
 fn loss_and_accuracy(sums: Federated, metrics: &Metrics) -> (Option<f64>, Option<f64>) {
     if metrics.has_scores() {
         (metrics.value(LOSS), metrics.value(ACCURACY))
@@ -116,7 +117,7 @@ fn loss_and_accuracy(sums: Federated, metrics: &Metrics) -> (Option<f64>, Option
     }
 }
 
-/// Scores of one worker; nothing if it has measured nothing.
+/// Returns one worker's scores, or `None` if it measured nothing.
 fn worker_scores(sums: Federated, named: &Metrics, details: Option<&Details>) -> Option<WorkerScores> {
     let (loss, accuracy) = loss_and_accuracy(sums, named);
     let mut metrics = named.others();
@@ -130,12 +131,13 @@ fn worker_scores(sums: Federated, named: &Metrics, details: Option<&Details>) ->
         tally.add(details);
     }
     let auc = tally.areas();
-    // There are areas of few classes alone, whose counts fit into every line.
+    // AUC exists only for few classes, so in that case the confusion matrix is small enough for every metrics
+    // record.
     let confusion = tally.confusion().filter(|_| !auc.is_empty());
     (!metrics.is_empty()).then_some(WorkerScores { metrics, confusion, auc })
 }
 
-/// The reports of an evaluation so far.
+/// The reports received so far in one evaluation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Reports {
     shared: BTreeMap<String, Federated>,
@@ -179,13 +181,13 @@ impl Reports {
             Some((name.to_owned(), spread?))
         };
         let spreads = metrics.iter().filter_map(|(name, _)| spread(name)).collect();
-        // A model that measures one of the two by name has no other.
+        // If the custom metrics include only one of loss and accuracy, the other is unknown.
         let both = metrics.get(LOSS).is_some() == metrics.get(ACCURACY).is_some();
         let clients = self.clients().filter(|_| both).map(Box::new);
         Findings { sums: self.sums(), clients, metrics, spreads, by_worker: self.by_worker.clone() }
     }
 
-    /// Adds the reports in name order, so that sums do not depend on who answered first.
+    /// Sums the reports in name order, so that the result does not depend on the order of arrival.
     fn sums(&self) -> Federated {
         self.shared.values().fold(Federated::default(), Federated::plus)
     }
@@ -209,25 +211,26 @@ fn personal(reports: &BTreeMap<String, Federated>) -> Option<PersonalScores> {
     Some(PersonalScores { mean_accuracy: sums.accuracy(), mean_loss: sums.loss(), accuracy, loss })
 }
 
-/// Spreads of accuracy and loss over the workers that made a prediction; `None` without any.
+/// Returns the distributions of accuracy and loss across the workers that made a prediction, or `None` if
+/// none did.
 fn spreads(reports: &BTreeMap<String, Federated>) -> Option<(Spread, Spread)> {
     let judged = || reports.values().filter(|report| report.predictions > 0);
     let accuracy = Spread::of(judged().map(Federated::accuracy).collect())?;
     Some((accuracy, Spread::of_losses(judged().map(Federated::loss).collect())?))
 }
 
-/// State of the evaluations of a run.
+/// The evaluation state of a run.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct EvaluationState {
-    /// Reports of the workers that evaluate; empty outside of an evaluation.
+    /// The reports of the current evaluation. Empty between evaluations.
     #[serde(skip)]
     reports: Reports,
-    /// Workers whose reports are awaited.
+    /// Workers whose reports are pending.
     pub(super) awaiting: BTreeSet<String>,
-    /// Results of the evaluated rounds.
+    /// The best-round selection, based on the rounds evaluated so far.
     #[serde(default)]
     pub(super) selection: Selection,
-    /// Whether workers are to evaluate the last committed round once more.
+    /// Whether workers must evaluate the last committed round again.
     #[serde(default)]
     pub(super) unevaluated: bool,
 }
@@ -238,7 +241,7 @@ impl EvaluationState {
         Self { selection, ..Self::default() }
     }
 
-    /// Waits for reports on a round; asks the workers that are connected.
+    /// Starts the evaluation of a round and sends requests to those of `workers` that are connected.
     pub(super) fn begin(&mut self, workers: Vec<String>, round: u64, roster: &Roster, out: &mut Vec<Action>) {
         self.reports = Reports::default();
         self.awaiting = workers.into_iter().collect();
@@ -247,7 +250,7 @@ impl EvaluationState {
         }
     }
 
-    /// Takes a worker's report; tells whether it was awaited.
+    /// Records a worker's report. Returns false if no report from it was pending.
     pub(super) fn report(&mut self, worker: &str, report: Evaluated) -> bool {
         let was_awaited = self.awaiting.remove(worker);
         if was_awaited {
@@ -256,12 +259,12 @@ impl EvaluationState {
         was_awaited
     }
 
-    /// Gives the result of an evaluation once nobody is waited for.
+    /// Returns the combined result once no report is pending.
     pub(super) fn finish(&mut self) -> Option<Findings> {
         self.awaiting.is_empty().then(|| std::mem::take(&mut self.reports).findings())
     }
 
-    /// Explains why a run ends that has waited long enough for an improvement.
+    /// Returns the reason for early stopping, if the metric has not improved for long enough.
     pub(super) fn reason_to_stop(&self, criteria: &Criteria) -> Option<String> {
         self.selection.is_over(criteria).then(|| no_improvement(criteria))
     }
@@ -328,7 +331,7 @@ mod tests {
         assert_eq!(reports.findings().by_worker, due);
     }
 
-    /// Three workers report, of which the second makes no prediction that could be right or wrong.
+    /// Three workers report. The second makes no prediction that counts towards accuracy.
     #[test]
     fn metrics_of_a_models_own_are_divided_once() {
         let mut reports = Reports::default();

@@ -1,18 +1,20 @@
-//! Workers that are to be there before the first round: those that were connected when the run began, and, in a run that
-//! is trained again without one of its workers, the others of the old run. With other workers it would give another
-//! model than if that worker had never been there.
+//! Delays the first round until the expected workers have joined.
+//!
+//! These are the workers that were connected when the run started. A run that is retrained without one worker
+//! also waits for the other workers of the original run. With different workers, it would not reproduce the
+//! model that training without the removed worker would have given.
 
 use super::{Action, Millis, Token, roster::Roster};
 use std::collections::BTreeSet;
 
-/// Gathering of workers before the first round.
+/// The conditions that delay the first round.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Gathering {
-    /// Whether those who are connected are still being told.
+    /// Whether the driver is still reporting the connected workers.
     is_under_way: bool,
     /// Whether the driver waits for site owners to approve the run.
     awaits_approvals: bool,
-    /// Workers that are waited for, until their time is over.
+    /// Workers that the run waits for until a timeout.
     awaited: BTreeSet<String>,
 }
 
@@ -41,24 +43,24 @@ impl Gathering {
         self.is_under_way || self.awaits_approvals
     }
 
-    /// Sets the time until which workers are waited for.
+    /// Sets the timeout for the expected workers.
     pub(super) fn arm(&self, at: Millis, out: &mut Vec<Action>) {
         if !self.awaited.is_empty() {
             out.push(Action::Arm { token: Token::Awaited, at });
         }
     }
 
-    /// Waits for nobody any more.
+    /// Stops waiting for the expected workers.
     pub(super) fn give_up(&mut self) {
         self.awaited.clear();
     }
 
-    /// Number of workers that are waited for, whether they are there or not.
+    /// Returns the number of expected workers, connected or not.
     pub(super) fn awaited(&self) -> usize {
         self.awaited.len()
     }
 
-    /// Workers that are waited for and not there, unless an operator keeps them out.
+    /// Returns the expected workers that are neither connected nor quarantined.
     pub(super) fn missing(&self, roster: &Roster) -> Vec<&str> {
         let is_missing = |worker: &&String| !roster.is_connected(worker) && !roster.is_quarantined(worker);
         self.awaited.iter().filter(is_missing).map(String::as_str).collect()

@@ -1,5 +1,5 @@
-//! The life of a run: workers come and go, a round opens, counts updates, closes, is committed and evaluated, and
-//! the next one follows, until the run ends.
+//! The lifecycle of a run. Workers join and leave. Each round opens, accepts updates, closes, and is
+//! committed and evaluated, until the run ends.
 
 use super::{
     Action, Counted, Decision, End, Evaluated, Facts, Kept, Machine, Member, Phase, Refusal, Token,
@@ -18,7 +18,7 @@ use proto::{
     v1::{AbandonReason, DeclineReason, RejectReason},
 };
 
-/// Workers that come and go.
+/// Workers joining and leaving.
 impl Machine {
     pub(super) fn joined(&mut self, worker: &str, out: &mut Vec<Action>) {
         let was_lost = self.roster.connect(worker);
@@ -30,7 +30,7 @@ impl Machine {
         }
         if self.phase == Phase::Training || self.holds_back() {
             match self.open.cohort.get(worker) {
-                // With another secret its masks may fit.
+                // A worker whose masks were rejected may have restarted with the correct secret.
                 Some(Member::Training | Member::Lost | Member::Rejected(RejectReason::Masks)) => {
                     if was_lost {
                         let round = self.round_of(worker);
@@ -40,10 +40,10 @@ impl Machine {
                     self.open.cohort.insert(worker.to_owned(), Member::Training);
                     self.attempts().assign(worker, out);
                 }
-                // Its update is folded. Were it asked again after it lost its disk, it would train another
-                // one and keep the state that belongs to that.
+                // An accepted update is already aggregated. If the worker lost its disk and was assigned
+                // again, it would train a different update and keep the client state of that one.
                 Some(Member::Counted(_) | Member::Declined | Member::Rejected(_)) => {}
-                // A round that is short takes whoever comes.
+                // A round with too few updates uses any new worker as a substitute.
                 None => self.try_close(out),
             }
         }
@@ -69,7 +69,7 @@ impl Machine {
         self.evaluate_without(worker, out);
     }
 
-    /// Gives up a worker that was lost for too long.
+    /// Stops waiting for a worker that has been disconnected for too long.
     pub(super) fn given_up(&mut self, worker: &str, out: &mut Vec<Action>) {
         self.roster.give_up(worker);
         if let Some(search) = &mut self.search {
@@ -93,7 +93,7 @@ impl Machine {
         }
     }
 
-    /// Whether the next round waits for site owners to approve the run.
+    /// Returns whether the next round waits for site owners to approve the run.
     pub fn awaits_approvals(&self) -> bool {
         self.gathering.awaits_approvals()
     }
@@ -115,7 +115,7 @@ impl Machine {
     }
 }
 
-/// Updates for the open round, and their refusal.
+/// Accepting and rejecting updates for the open round.
 impl Machine {
     pub(super) fn update(&mut self, worker: &str, round: u64, facts: Facts, out: &mut Vec<Action>) {
         let decision = self.offer(worker, round);
@@ -125,12 +125,13 @@ impl Machine {
         }
     }
 
-    /// Answers a relay that offers the sum of these workers' updates for a round.
+    /// Decides whether a relay may upload the sum of these workers' updates for a round.
     pub fn offer_sum<'a>(&self, workers: impl IntoIterator<Item = &'a str>, round: u64) -> Decision {
         summed::offer_sum(workers, |worker| self.offer(worker, round))
     }
 
-    /// Counts the updates of a sum, which is already added if all of them are wanted.
+    /// Records the updates in a relay's sum. The driver has already aggregated the sum if all of them are
+    /// acceptable.
     pub(super) fn count_sum(&mut self, round: u64, updates: Vec<Counted>, out: &mut Vec<Action>) {
         let decision = self.offer_sum(updates.iter().map(|update| update.worker.as_str()), round);
         let worker = updates.first().map(|update| update.worker.clone()).unwrap_or_default();
@@ -144,7 +145,7 @@ impl Machine {
         }
     }
 
-    /// Takes a vetted update of a run without rounds, whose values are durable.
+    /// Handles a validated update of an asynchronous run, whose values are already on disk.
     pub(super) fn stored(
         &mut self,
         worker: &str,
@@ -163,7 +164,7 @@ impl Machine {
         }
     }
 
-    /// Tells a worker what becomes of its update; gives whether it was accepted.
+    /// Emits the decision on a worker's update. Returns whether the update was accepted.
     fn answer(&mut self, worker: &str, round: u64, decision: Decision, out: &mut Vec<Action>) -> bool {
         if let Decision::Reject(refusal) = &decision {
             self.open.note_rejection(worker, round, refusal, out);
@@ -204,7 +205,7 @@ impl Machine {
         }
     }
 
-    /// Takes an objection that the member's owner can settle while the round is open.
+    /// Handles a failed secure-aggregation check that the site owner can fix while the round is open.
     pub(super) fn object(&mut self, worker: &str, round: u64, detail: String, out: &mut Vec<Action>) {
         let decline = Decline { reason: DeclineReason::Secure, detail };
         if !self.rules.secure || !self.awaits(worker, round) {
@@ -215,13 +216,13 @@ impl Machine {
     }
 
     fn note_refusal(&mut self, worker: &str, detail: &str) {
-        // The draw may be a secret.
+        // With Poisson sampling, the cohort must stay secret.
         if self.rules.rate.is_none() {
             self.open.note_refusal(worker, detail);
         }
     }
 
-    /// Tells whether an update of that worker for that round is awaited.
+    /// Returns whether an update from this worker is expected for this round.
     pub(super) fn awaits(&self, worker: &str, round: u64) -> bool {
         let is_open = match &self.pace {
             Pace::Rounds => round == self.open.round && self.phase == Phase::Training,
@@ -230,7 +231,7 @@ impl Machine {
         is_open && self.open.is_awaited(worker)
     }
 
-    /// Ends a member's work without an update: it is not asked again for this round or version.
+    /// Ends a member's work without an update. The member is not assigned this round or version again.
     fn settle(&mut self, worker: &str, how: Member) {
         if let Pace::Buffered(tasks) = &mut self.pace {
             tasks.end_task(worker, &mut self.open);
@@ -238,12 +239,13 @@ impl Machine {
         self.open.cohort.insert(worker.to_owned(), how);
     }
 
-    /// The round for which a worker trains: in a run without rounds, the version of its task.
+    /// Returns the round that a worker is training, or in an asynchronous run the model version of its task.
     pub(super) fn round_of(&self, worker: &str) -> u64 {
         self.pace.task_of(worker, &self.open).round
     }
 
-    /// Changes the tasks of a run without rounds, and takes the step that follows; does nothing in other runs.
+    /// Applies `change` to the tasks of an asynchronous run and performs the step that it returns. Does
+    /// nothing in a synchronous run.
     pub(super) fn change_tasks(&mut self, out: &mut Vec<Action>, change: impl FnOnce(Tasks<'_>) -> Next) {
         let Pace::Buffered(state) = &mut self.pace else { return };
         let next = change(Tasks {
@@ -264,7 +266,7 @@ impl Machine {
     }
 }
 
-/// Opening and closing of a round.
+/// Opening and closing a round.
 impl Machine {
     pub(super) fn open_if_waiting(&mut self, out: &mut Vec<Action>) {
         if self.phase == Phase::Waiting {
@@ -272,7 +274,7 @@ impl Machine {
         }
     }
 
-    /// Opens the next round if enough workers are there; says once what is missing otherwise.
+    /// Opens the next round if enough workers are available. Otherwise reports once how many are missing.
     pub(super) fn try_open(&mut self, out: &mut Vec<Action>) {
         if self.gathering.is_under_way() || self.reopens(out) {
             return;
@@ -294,7 +296,7 @@ impl Machine {
         }
         if let Some(census) = &mut self.census {
             census.ask_all(&self.roster, self.now, out);
-            // After a pause all who are there may have told already.
+            // After a pause, all connected workers may have answered already.
             return self.close_census(out);
         }
         if self.pace.is_buffered() {
@@ -323,13 +325,13 @@ impl Machine {
         out.push(Action::Persist);
         self.begin_training(out);
         if self.open.cohort.is_empty() {
-            // Nobody was drawn: the round is noise alone.
+            // No worker was sampled, so the round releases only noise.
             self.try_close(out);
         }
     }
 
-    /// Opens a round once more after a pause, with the same workers: they upload for one circle of a round and for no
-    /// other. Tells whether there is such a round.
+    /// Reopens a paused secure round with the same cohort, because a worker uploads for only one masking
+    /// group per round. Returns false if there is no such round.
     fn reopens(&mut self, out: &mut Vec<Action>) -> bool {
         if self.open.circle.is_empty() {
             return false;
@@ -339,20 +341,21 @@ impl Machine {
         true
     }
 
-    /// Ends the census if every worker that was asked has answered.
+    /// Ends schema negotiation if every worker that was asked has answered.
     pub(super) fn close_census(&mut self, out: &mut Vec<Action>) {
         if let Some(census) = self.census.as_mut().filter(|_| self.phase == Phase::Waiting) {
             census.close(self.rules.min_workers, out);
         }
     }
 
-    /// Enters `Training` with the present cohort.
+    /// Enters `Training` with the current cohort.
     pub(super) fn begin_training(&mut self, out: &mut Vec<Action>) {
         self.phase = Phase::Training;
         self.attempts().begin(out);
     }
 
-    /// Closes the round when nobody is waited for and enough was counted; asks substitutes otherwise.
+    /// Once no member is still training, closes the round if it has enough updates and otherwise assigns
+    /// substitutes.
     pub(super) fn try_close(&mut self, out: &mut Vec<Action>) {
         if self.pace.is_buffered() {
             return self.change_tasks(out, |mut tasks| tasks.fill(true));
@@ -366,7 +369,8 @@ impl Machine {
         self.attempts().ask_substitutes(out);
     }
 
-    /// Closes the round at its deadline if enough was counted; otherwise asks again, until it is in vain.
+    /// Handles the round's deadline. Closes the round if it has enough updates, and otherwise starts another
+    /// attempt. Fails the run after repeated attempts in which no worker could help.
     pub(super) fn deadline(&mut self, out: &mut Vec<Action>) {
         let late = self.open.unanswered();
         if !late.is_empty() {
@@ -403,7 +407,8 @@ impl Machine {
         self.attempts().ask_again(&substitutes, out);
     }
 
-    /// Goes on waiting for updates: nobody was asked to help yet, so that the set may still grow.
+    /// Returns a secure round to `Training` to collect more updates. This is safe because no worker has been
+    /// asked to unmask the set yet.
     pub(super) fn wait_for_neighbours(&mut self, round: u64, out: &mut Vec<Action>) {
         if round != self.open.round || self.phase != Phase::Closing {
             return;
@@ -413,7 +418,7 @@ impl Machine {
         if self.now < self.open.deadline_at { self.try_close(out) } else { self.deadline(out) }
     }
 
-    /// Closes a round that has its updates.
+    /// Closes a round that has enough updates.
     fn close(&mut self, out: &mut Vec<Action>) {
         if !self.rules.secure {
             return self.open.commit(&mut self.phase, &self.pace, &self.roster, out);
@@ -423,7 +428,8 @@ impl Machine {
         out.push(Action::Seal { round: self.open.round });
     }
 
-    /// Passes over a round that workers have behind them; tells whether it is such a round.
+    /// Skips a secure round that workers have already completed. Returns whether the open round is such a
+    /// round.
     pub(super) fn skip_lost_round(&mut self, out: &mut Vec<Action>) -> bool {
         let is_lost = self.open.round < self.open.lost;
         if is_lost && let Err(reason) = self.unmasking().pass_over(out) {
@@ -432,38 +438,39 @@ impl Machine {
         is_lost
     }
 
-    /// Lends the set of the round's updates, once it is durable; [`super::Event::Sealed`] follows, or after a restart
-    /// [`super::Event::Start`]. `counted`: names of the workers whose updates are in it.
+    /// Provides the round's set of masked updates once it is durable. Send [`super::Event::Sealed`] next, or
+    /// [`super::Event::Start`] after a restart. `counted` names the workers whose updates are in the set.
     pub fn lend_closing(&mut self, closing: masks::Closing, counted: &[String]) {
         self.unmasking().lend(closing, counted);
     }
 
-    /// Members for whose owners the open round waits, and what they object to.
+    /// Returns the members whose site owners must fix a failed secure-aggregation check, each with the
+    /// problem.
     pub fn objections(&self) -> impl Iterator<Item = (&str, &str)> {
         self.open.objections(&self.roster, &self.rules)
     }
 
-    /// Workers that may still help to take the masks off, and how many of them it takes.
+    /// Returns the workers that can still help to unmask the sum, and how many of them are needed.
     pub fn awaited_helpers(&self) -> Option<(Vec<String>, usize)> {
         self.closing.as_deref().filter(|_| self.phase == Phase::Closing).map(secure::awaited_helpers)
     }
 
-    /// The handler that asks for updates.
+    /// Returns the view that requests updates.
     pub(super) fn attempts(&mut self) -> Attempts<'_> {
         let Self { rules, now, pace, roster, open, .. } = self;
         Attempts { rules, now: *now, pace, roster, open }
     }
 
-    /// The handler of the end of a secure round.
+    /// Returns the view that unmasks a secure round.
     pub(super) fn unmasking(&mut self) -> Unmasking<'_> {
         let Self { rules, now, pace, roster, phase, open, closing, .. } = self;
         Unmasking { rules, now: *now, pace, roster, phase, open, closing }
     }
 }
 
-/// Steps after a round.
+/// Steps after a round is committed.
 impl Machine {
-    /// Tells everybody that the disk has the round, and goes on.
+    /// Notifies the cohort that the round is durable, and moves on to evaluation or the next round.
     pub(super) fn confirm(&mut self, round: u64, digest: Digest, out: &mut Vec<Action>) {
         if self.phase != Phase::Committing || round != self.open.round {
             return;
@@ -497,7 +504,7 @@ impl Machine {
         }
     }
 
-    /// Asks workers for their evaluation of the last committed round.
+    /// Asks workers to evaluate the last committed round.
     fn evaluate(&mut self, workers: Vec<String>, out: &mut Vec<Action>) {
         self.phase = Phase::Evaluating;
         let round = self.open.round - 1;
@@ -506,7 +513,7 @@ impl Machine {
         self.close_evaluation(out);
     }
 
-    /// Repeats an interrupted evaluation with those who are there, and those who come back in time.
+    /// Repeats an interrupted evaluation with the workers that are connected or reconnect in time.
     pub(super) fn resume_evaluation(&mut self, out: &mut Vec<Action>) {
         self.evaluation.unevaluated = false;
         let expected = self.roster.expected().cloned().collect();
@@ -520,7 +527,7 @@ impl Machine {
         }
     }
 
-    /// Stops waiting for the report of a worker that is lost.
+    /// Stops waiting for the report of a disconnected worker.
     fn evaluate_without(&mut self, worker: &str, out: &mut Vec<Action>) {
         if self.phase == Phase::Evaluating && self.evaluation.awaiting.remove(worker) {
             self.close_evaluation(out);
@@ -534,7 +541,7 @@ impl Machine {
         }
     }
 
-    /// Takes the next round's value by the run's criterion, or that it has none.
+    /// Records a round's value of the selection metric, or `None` if it has no value.
     pub(super) fn judge(&mut self, round: u64, value: Option<f64>, out: &mut Vec<Action>) {
         let Some(criteria) = &self.rules.criteria else { return };
         self.evaluation.selection.judge(round, value, criteria);
@@ -545,7 +552,8 @@ impl Machine {
         }
     }
 
-    /// Ends a run that has waited long enough for an improvement; tells whether it did.
+    /// Stops the run early if its metric has not improved for long enough. Returns whether the run was
+    /// stopped.
     pub(super) fn stops(&mut self, out: &mut Vec<Action>) -> bool {
         let criteria = self.rules.criteria.as_ref();
         let Some(reason) = criteria.and_then(|criteria| self.evaluation.reason_to_stop(criteria)) else {
@@ -555,26 +563,26 @@ impl Machine {
         true
     }
 
-    /// Tells whether the evaluation of a committed round may end the run: no other round opens before it is known.
+    /// Returns whether a pending evaluation could stop the run early. If so, the next round must wait for it.
     pub(super) fn awaits_judgement(&self) -> bool {
         let selection = &self.evaluation.selection;
         let may_end = |criteria| selection.may_be_over(criteria, self.open.round, self.rules.rounds);
         !self.pace.is_buffered() && self.rules.criteria.as_ref().is_some_and(may_end)
     }
 
-    /// Opens the next round, or enters the phase that comes before it, or ends the run.
+    /// Opens the next round, enters a phase that precedes it, or ends the run.
     pub(super) fn advance(&mut self, out: &mut Vec<Action>) {
         if self.evaluation.unevaluated {
             self.resume_evaluation(out);
         } else if let Some(reason) = self.open.take_void_failure(self.rules.rounds) {
-            // What is wrong would be so in the next round, too.
+            // The same problem would also void the next round.
             self.end(End::Failed(reason), out);
         } else if self.open.round >= self.rules.rounds {
             self.end(End::Finished, out);
         } else if let Some(reason) = self.spent.clone() {
             self.end(End::Exhausted(reason), out);
         } else if self.stops(out) {
-            // Nothing gets better.
+            // `stops` has ended the run.
         } else if self.paused {
             if self.pace.is_buffered() {
                 self.abandon_round(AbandonReason::Paused, out);

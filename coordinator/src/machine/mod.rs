@@ -1,5 +1,6 @@
-//! The round machine of one run: who is asked, what is counted, when a round closes, what may be said
-//! to whom. Pure: `handle(event, now) -> actions`; no clock, no socket, no disk, no tensor.
+//! The state machine of one run. It selects workers, accepts updates and decides when a round closes. It is
+//! pure: `handle(event, now)` returns actions for a driver to perform, and it uses no clock, socket, disk or
+//! tensor.
 //!
 //! ```text
 //! Waiting ──enough workers──▶ Training ──all settled, or deadline with enough──▶ Committing
@@ -8,20 +9,21 @@
 //!                                                                Ended ◀── last round ─┘
 //! ```
 //!
-//! A round with secure aggregation is `Closing` between `Training` and `Committing`: workers help to take the masks off the
-//! sum of its updates.
+//! With secure aggregation, the `Closing` phase lies between `Training` and `Committing`: workers help to
+//! unmask the sum. With early stopping, the run waits in `Judging` while a pending evaluation could end it.
 //!
-//! A run that may stop early is `Judging` before the next round opens while an evaluation may end it.
+//! The machine keeps three invariants:
 //!
-//! Three rules carry it. *An update is counted once*: `Counted` members answer `duplicate`. *State
-//! follows confirmation*: workers hear `RoundClosed` only after the disk confirmed the commit.
-//! *Every wait has an owner and a deadline*: each phase has armed the timer that ends it, or names
-//! the event that it waits for in a published `Waiting`.
+//! * An update is aggregated at most once. A repeated upload from a `Counted` member gets the reply
+//!   `duplicate`.
+//! * Workers receive `RoundClosed`, and advance their client state, only after the commit is durable.
+//! * Every phase either has a timer that ends it, or has published a `Waiting` event that says what it waits
+//!   for.
 //!
-//! The machine decides in which phase a run is (`lifecycle`). What it knows lies in parts that do not know each
-//! other's business: the workers (`roster`), the open round (`open_round`), the evaluations (`evaluation`), the tasks
-//! of a run without rounds (`pace`, `tasks`), and the questions before the first round (`model`, `census`).
-//! Handlers borrow some of them to ask for updates (`attempts`) and to take masks off (`secure`).
+//! `lifecycle` holds the phase transitions. The state is split into independent parts: the workers
+//! (`roster`), the open round (`open_round`), evaluations (`evaluation`), asynchronous tasks (`pace`,
+//! `tasks`), and the requests before the first round (`model`, `census`). `attempts` and `secure` borrow some
+//! of them to request updates and to unmask sums.
 
 mod attempts;
 mod census;
@@ -71,8 +73,8 @@ use serde::{Deserialize, Serialize};
 use states::Decline;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The round machine of one run. A coordinator makes a new one from its [`Restored`] facts; a simulation without
-/// rounds keeps it between two events, as JSON in which the fields of all parts lie side by side.
+/// The state machine of one run. After a restart, the coordinator rebuilds it from [`Restored`]. An
+/// asynchronous simulation instead saves it between events as one flat JSON object.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Machine {
     rules: Rules,
@@ -81,7 +83,7 @@ pub struct Machine {
     phase: Phase,
     /// Whether an operator paused the run.
     paused: bool,
-    /// Reason why no further round may open.
+    /// Why the privacy budget allows no further round.
     spent: Option<String>,
     #[serde(flatten)]
     roster: Roster,
@@ -91,22 +93,22 @@ pub struct Machine {
     evaluation: EvaluationState,
     #[serde(rename = "flow")]
     pace: Pace,
-    /// Search for a worker that tells the first model; never in a simulation.
+    /// The request for a custom model's initial weights. Not used in simulations.
     #[serde(skip)]
     search: Option<ModelSearch>,
-    /// Answers of workers about their data, before a schema is fixed; never in a simulation.
+    /// Schema negotiation, until the schema is fixed. Not used in simulations.
     #[serde(skip)]
     census: Option<Census>,
-    /// Workers that are to be there before the first round; never in a simulation.
+    /// The conditions that delay the first round. Not used in simulations.
     #[serde(skip)]
     gathering: Gathering,
-    /// Set of masked updates that is being summed up; never in a simulation.
+    /// The set of masked updates that is being unmasked. Not used in simulations.
     #[serde(skip)]
     closing: Option<Box<masks::Closing>>,
 }
 
 impl Machine {
-    /// Creates a machine for a new run, or for one read from the store; [`Event::Start`] sets it going.
+    /// Creates a machine for a new or stored run. Send [`Event::Start`] to start it.
     pub fn new(rules: Rules, restored: Restored) -> Self {
         let roster = Roster::restore(&restored);
         let mut open = OpenRound::restore(restored.round, restored.opening);
@@ -136,12 +138,12 @@ impl Machine {
         }
     }
 
-    /// Takes an event; gives what must be done, in this order.
+    /// Handles an event and returns the actions that the driver must perform, in order.
     pub fn handle(&mut self, event: Event, now: Millis) -> Vec<Action> {
         self.now = now;
         let mut out = Vec::new();
         if matches!(self.phase, Phase::Ended(_)) {
-            // Late updates are still answered, good ones and bad ones.
+            // Late updates still get a reply, whether they are valid or not.
             if let Event::Update { worker, round, .. }
             | Event::Stored { worker, round, .. }
             | Event::Rejected { worker, round, .. } = event
@@ -150,7 +152,7 @@ impl Machine {
             } else if let Event::Summed { round, updates } = event {
                 self.count_sum(round, updates, &mut out);
             } else if let Event::Judged { round, value } = event {
-                // The last rounds, whose evaluation the driver has waited for.
+                // The scores of the last rounds arrive after the run has ended.
                 self.judge(round, value, &mut out);
             }
             return out;
@@ -222,167 +224,169 @@ impl Machine {
         out
     }
 
-    /// Ends a run that had ended before the coordinator was restarted.
+    /// Marks a run as ended. Used for runs that had ended before the coordinator restarted.
     pub fn set_ended(&mut self, end: End) {
         self.phase = Phase::Ended(end);
     }
 
-    /// Asks for the evaluation of the last committed round by workers, which was interrupted. Comes before
+    /// Schedules a repeat of the last committed round's interrupted federated evaluation. Call before
     /// [`Event::Start`].
     pub fn evaluate_again(&mut self) {
         self.evaluation.unevaluated = self.rules.federated_every > 0 && self.open.round > 0;
     }
 
-    /// Opens no round until [`Event::Gathered`]: workers that are there at the same time are told one after the other.
+    /// Prevents a round from opening until [`Event::Gathered`], so that the driver can report several workers
+    /// one by one.
     pub fn gather(&mut self) {
         self.gathering.begin();
     }
 
-    /// Workers that the first round waits for, though enough others may be there.
+    /// Returns the workers that the first round still waits for, even if enough others are connected.
     pub fn missing(&self) -> Vec<&str> {
         if self.roster.members.is_empty() { self.gathering.missing(&self.roster) } else { Vec::new() }
     }
 
-    /// Takes the shares of labels that workers hold, where a driver knows them: a simulation.
+    /// Sets each worker's label distribution for the sampler. Only a simulation knows these.
     pub fn know_labels(&mut self, histograms: BTreeMap<String, Vec<f64>>) {
         self.roster.observations.histograms = histograms;
     }
 
-    /// Tells whether a secret must be lent before the next event.
+    /// Returns whether the driver must provide a secret before the next event.
     pub fn needs_secret(&self) -> bool {
         self.rules.noised && self.open.secrets.fresh.is_none()
     }
 
-    /// Lends a secret, drawn from the operating system, for the next round that opens.
+    /// Provides a random secret from the operating system for the next round that opens.
     pub fn lend(&mut self, secret: Secret) {
         self.open.secrets.fresh = Some(secret);
     }
 
-    /// Rules by which the run is played.
+    /// Returns the run's settings.
     pub fn rules(&self) -> &Rules {
         &self.rules
     }
 
-    /// The present phase.
+    /// Returns the current phase.
     pub fn phase(&self) -> &Phase {
         &self.phase
     }
 
-    /// Tells whether an operator paused the run.
+    /// Returns whether an operator paused the run.
     pub fn is_paused(&self) -> bool {
         self.paused
     }
 
-    /// Rounds committed so far, which is also the number of the open or next round.
+    /// Returns the number of committed rounds, which is also the number of the open or next round.
     pub fn round(&self) -> u64 {
         self.open.round
     }
 
-    /// Time at which the present round was opened.
+    /// Returns the time at which the current round opened.
     pub fn opened_at(&self) -> Millis {
         self.open.opened_at
     }
 
-    /// First deadline of the present round; `None` in a run without rounds, where each task has its own.
+    /// Returns the current round's first deadline, or `None` in an asynchronous run, where each task has a
+    /// deadline.
     pub fn first_deadline(&self) -> Option<Millis> {
         (!self.pace.is_buffered()).then(|| self.open.opened_at + self.rules.deadline_ms)
     }
 
-    /// Members of the present round, and their states.
+    /// Returns the members of the current round and their states.
     pub fn cohort(&self) -> &BTreeMap<String, Member> {
         &self.open.cohort
     }
 
-    /// Number of times that an update of this round counts: a worker may be drawn several times.
+    /// Returns how many times a worker was sampled for this round. Its update counts that many times.
     pub fn draws(&self, worker: &str) -> usize {
         self.open.draws(worker)
     }
 
-    /// The secret of the open round.
+    /// Returns the secret of the open round.
     pub fn secret(&self) -> Option<&Secret> {
         self.open.secrets.secret.as_ref()
     }
 
-    /// The durable fact that a round is open, or that its coins are thrown.
+    /// Returns the state to persist for an open round, or for an abandoned round whose secret must be reused.
     pub fn opening(&self) -> Option<Opening> {
         self.open.opening()
     }
 
-    /// The durable facts of a run without rounds.
+    /// Returns the state to persist for an asynchronous run.
     pub fn async_state(&self) -> Option<&AsyncState> {
         self.pace.async_state()
     }
 
-    /// Workers whose sessions are alive, in name order.
+    /// Returns the connected workers, in name order.
     pub fn connected(&self) -> impl Iterator<Item = &String> {
         self.roster.connected()
     }
 
-    /// Tells whether a worker's session is alive.
+    /// Returns whether a worker is connected.
     pub fn is_connected(&self, worker: &str) -> bool {
         self.roster.is_connected(worker)
     }
 
-    /// Tells whether the log has named a member as stuck, and it has not moved since.
+    /// Returns whether a member was reported as stalled and has made no progress since.
     pub fn is_stuck(&self, worker: &str) -> bool {
         self.open.motions.is_named(worker)
             && self.open.stands_still(worker, &self.roster, self.now, &self.rules)
     }
 
-    /// Workers that ever were in a cohort's draw.
+    /// Returns every worker that has ever been a candidate for a cohort.
     pub fn members(&self) -> &BTreeSet<String> {
         &self.roster.members
     }
 
-    /// The last committed round that counted each worker.
+    /// Returns, for each worker, the last committed round that included its update.
     pub fn committed(&self) -> &BTreeMap<String, u64> {
         &self.roster.committed
     }
 
-    /// Number of rounds that counted each worker.
+    /// Returns, for each worker, the number of rounds that included its update.
     pub fn participations(&self) -> &BTreeMap<String, u64> {
         &self.roster.participations
     }
 
-    /// Profiles of the workers whose updates were counted, if the sampler looks at them.
+    /// Returns the profiles of workers with accepted updates. Empty unless the sampler uses profiles.
     pub fn profiles(&self) -> &BTreeMap<String, Profile> {
         &self.roster.observations.profiles
     }
 
-    /// Results of the evaluated rounds; `None`: the run does not ask which is the best.
+    /// Returns the best-round selection, or `None` if the run does not select a best round.
     pub fn selection(&self) -> Option<&Selection> {
         self.rules.criteria.as_ref().map(|_| &self.evaluation.selection)
     }
 
-    /// The best round so far, by name of its metric.
+    /// Returns the best round so far, with the name of its metric.
     pub fn best(&self) -> Option<BestRound> {
         let criteria = self.rules.criteria.as_ref()?;
         Some(BestRound::new(&criteria.best, self.evaluation.selection.best()?))
     }
 
-    /// The search for the run's model, until it is known.
+    /// Returns the state of the request for the initial model, until the model is known.
     pub fn model_search(&self) -> Option<&ModelSearch> {
         self.search.as_ref()
     }
 
-    /// The census, while it is under way.
+    /// Returns the state of schema negotiation while it is in progress.
     pub fn census(&self) -> Option<&Census> {
         self.census.as_ref()
     }
 
-    /// Tells whether a timer is void: a driver need not keep it until it is due.
+    /// Returns whether a timer is obsolete, so that the driver may drop it early.
     pub fn is_void(&self, token: &Token) -> bool {
         let task = |worker| self.async_state().and_then(|async_state| async_state.tasks.get(worker));
         matches!(token, Token::Task { worker, version } if task(worker) != Some(version))
     }
 
-    /// Tells whether an update that is whole must wait until the disk has confirmed a commit: what it would change
-    /// cannot be made durable before.
+    /// Returns whether complete uploads must wait for the current commit, because they cannot be persisted
+    /// during it.
     pub fn holds_back(&self) -> bool {
         self.pace.is_buffered() && self.phase == Phase::Committing
     }
 
-    /// Answers a worker that offers an update for that round, before its bytes move.
+    /// Decides whether a worker may upload an update for this round. Called before the payload is sent.
     pub fn offer(&self, worker: &str, round: u64) -> Decision {
         if self.roster.committed.get(worker) == Some(&round) {
             return Decision::Duplicate;
@@ -405,14 +409,14 @@ impl Machine {
     fn start(&mut self, out: &mut Vec<Action>) {
         self.gathering.arm(self.now + self.rules.deadline_ms, out);
         let keyless = std::mem::take(&mut self.roster.keyless);
-        // A worker that is waited for may be drawn, and a circle needs the keys of all who are.
+        // A worker that is waited for may be sampled, and a masking group needs the keys of all its members.
         let members =
             self.roster.members.iter().filter(|worker| !(self.rules.secure && keyless.contains(*worker)));
         for worker in members.chain(self.open.cohort.keys()).cloned().collect::<BTreeSet<_>>() {
             self.roster.lose(&worker, self.now, self.rules.rejoin_ms, out);
         }
         if self.closing.is_some() {
-            // Once helpers were asked, the set is summed up, or none ever is.
+            // Once helpers have been asked, the round must unmask this set or none.
             self.unmasking().begin_closing(out);
         } else if self.open.is_spent {
             let reason = "its run ended, and workers take part in no round twice".to_owned();
@@ -426,7 +430,7 @@ impl Machine {
         } else if self.open.round >= self.rules.rounds {
             self.end(End::Finished, out);
         } else if self.stops(out) {
-            // It was stopped before its end was durable.
+            // The run had stopped early, but the coordinator went down before that was persisted.
         } else if self.async_state().is_some_and(|async_state| *async_state != AsyncState::default()) {
             self.change_tasks(out, |mut tasks| tasks.resume());
         } else if self.open.cohort.is_empty() && self.awaits_judgement() {
@@ -444,7 +448,7 @@ impl Machine {
             Command::Pause if !self.paused => {
                 self.paused = true;
                 out.push(Action::Publish(RunEvent::Paused {}));
-                // A commit or an evaluation that is under way is finished first; `advance` sees the flag.
+                // A commit or evaluation in progress finishes first, and `advance` then sees the flag.
                 if matches!(self.phase, Phase::Waiting | Phase::Training) {
                     self.abandon_round(AbandonReason::Paused, out);
                     self.phase = Phase::Paused;
@@ -467,15 +471,15 @@ impl Machine {
         }
     }
 
-    /// Makes the durable facts durable, but not while a commit is under way: the disk may have it already, and what
-    /// the driver holds is the record before it. `advance` makes up for it.
+    /// Requests that the state be persisted, except during a commit: the disk may already be ahead of the
+    /// driver's record. In that case `advance` persists later.
     fn persist(&self, out: &mut Vec<Action>) {
         if self.phase != Phase::Committing {
             out.push(Action::Persist);
         }
     }
 
-    /// Gives up what is under way, and tells those that work on it.
+    /// Abandons the work in progress and notifies the workers that are doing it.
     fn abandon_round(&mut self, reason: AbandonReason, out: &mut Vec<Action>) {
         for worker in std::mem::take(&mut self.open.cohort).into_keys() {
             if self.is_connected(&worker) {
@@ -501,7 +505,7 @@ impl Machine {
             End::Finished | End::Cancelled => {}
         }
         self.open.secrets.secret = None;
-        // Workers erase their keys: a run that goes on after this draws another circle.
+        // Workers erase their keys when a run ends, so a resumed run needs a new masking group.
         self.open.circle.clear();
         self.closing = None;
         self.evaluation.selection.rest();
@@ -510,7 +514,7 @@ impl Machine {
         out.push(Action::End(end));
     }
 
-    /// Ends the run before the first round for which the privacy budget has no room.
+    /// Ends the run before the first round that would exceed the privacy budget.
     fn spend(&mut self, round: u64, reason: String, out: &mut Vec<Action>) {
         if round > self.open.round || self.phase == Phase::Evaluating {
             // `advance` ends the run.
@@ -523,7 +527,7 @@ impl Machine {
     fn timer(&mut self, token: Token, out: &mut Vec<Action>) {
         match token {
             Token::Deadline { round, attempt } => {
-                // A round that was given up and opened again has a later deadline under the same name.
+                // A round that was abandoned and reopened has a later deadline under the same token.
                 let is_buffered = self.pace.is_buffered();
                 let due = self.now >= self.open.deadline_at
                     || (!is_buffered && self.open.is_in_vain(&self.roster, &self.rules));

@@ -1,7 +1,8 @@
-//! The model of a run that only workers have: one of them is asked for its first weights before the first round.
+//! Fetches the initial weights of a custom model, which only workers have, before the first round.
 //!
-//! It is asked once enough workers are there. Another one is asked if it refuses, or is given up, or the deadline of a
-//! round passes and somebody else could answer. When the answer is durable, the driver makes a new machine.
+//! One worker is asked once enough are connected. The next one is asked if that worker declines, is gone, or
+//! misses the round deadline while another could answer. Once the weights are stored, the driver creates a
+//! new machine.
 
 use super::{Action, Decision, Millis, Token, roster::Roster, states::Decline};
 use proto::{
@@ -10,27 +11,27 @@ use proto::{
 };
 use std::collections::BTreeMap;
 
-/// Search for a worker that tells the model of the run.
+/// The state of the request for a run's initial model.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ModelSearch {
-    /// The worker that was asked and has not answered, and when it was asked.
+    /// The worker whose answer is pending, and the time at which it was asked.
     asked: Option<(String, Millis)>,
-    /// Workers that cannot tell it, and why.
+    /// Workers that cannot provide the model, each with its reason.
     refused: BTreeMap<String, String>,
 }
 
 impl ModelSearch {
-    /// The worker that was asked and has not answered.
+    /// Returns the worker whose answer is pending.
     pub fn asked(&self) -> Option<&str> {
         self.asked.as_ref().map(|(worker, _)| worker.as_str())
     }
 
-    /// A worker that cannot tell it, and why.
+    /// Returns one worker that cannot provide the model, and its reason.
     pub fn refusal(&self) -> Option<(&str, &str)> {
         self.refused.iter().next().map(|(worker, why)| (worker.as_str(), why.as_str()))
     }
 
-    /// The answer to a worker that offers a model.
+    /// Decides whether a worker may upload the initial model.
     pub(super) fn offer(&self, worker: &str) -> Decision {
         if self.asked() == Some(worker) {
             return Decision::Accept;
@@ -38,7 +39,7 @@ impl ModelSearch {
         Decision::reject(RejectReason::NotAssigned, "the run did not ask this worker for its model")
     }
 
-    /// Asks the first worker by name that could tell the model, unless somebody is asked already.
+    /// Asks the first suitable worker in name order, unless a request is already pending.
     pub(super) fn ask(&mut self, roster: &Roster, now: Millis, deadline_ms: Millis, out: &mut Vec<Action>) {
         if self.asked.is_some() {
             return;
@@ -62,8 +63,8 @@ impl ModelSearch {
         out.push(Action::Arm { token: Token::Model { worker, since }, at });
     }
 
-    /// Repeats the question to a worker that connects: the one that was asked may have lost it, and one that refused
-    /// may be mended.
+    /// Handles a reconnected worker: repeats a pending request, which it may have lost, and forgets an
+    /// earlier decline.
     pub(super) fn ask_again(&mut self, worker: &str, out: &mut Vec<Action>) {
         self.refused.remove(worker);
         if self.asked() == Some(worker) {
@@ -71,7 +72,7 @@ impl ModelSearch {
         }
     }
 
-    /// Takes a refusal; false if it was none of this question.
+    /// Records that a worker declined the model request. Returns false if no request to it was pending.
     pub(super) fn refuse(&mut self, worker: &str, decline: &Decline, out: &mut Vec<Action>) -> bool {
         if self.asked() != Some(worker) {
             return false;
@@ -82,22 +83,22 @@ impl ModelSearch {
         true
     }
 
-    /// Forgets a question to a worker that is lost for good.
+    /// Drops the pending request to a worker that is gone.
     pub(super) fn give_up(&mut self, worker: &str) {
         if self.asked() == Some(worker) {
             self.asked = None;
         }
     }
 
-    /// Stops asking, since the run is paused or over, or the worker too slow.
+    /// Cancels the pending request because the run is paused or has ended, or the worker is too slow.
     pub(super) fn abandon(&mut self, reason: AbandonReason, roster: &Roster, out: &mut Vec<Action>) {
         if let Some((worker, _)) = self.asked.take().filter(|(worker, _)| roster.is_connected(worker)) {
             out.push(Action::Abandon { worker, round: 0, reason });
         }
     }
 
-    /// Asks somebody else if the worker that was asked at that time is slow. It is waited for as long as nobody else
-    /// could answer.
+    /// Handles the timeout of the request made at `since`. Asks another worker if there is one, and otherwise
+    /// keeps waiting.
     pub(super) fn expire(
         &mut self,
         worker: &str,
@@ -129,7 +130,7 @@ mod tests {
     };
     use proto::v1::DeclineReason;
 
-    /// Three workers are needed; all times are in ms.
+    /// Returns a started machine that needs three workers. All times are in milliseconds.
     fn machine() -> Machine {
         let mut machine = Machine::new(rules(), Restored { needs_model: true, ..Restored::default() });
         machine.handle(Event::Start, 0);

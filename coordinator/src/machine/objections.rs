@@ -1,5 +1,6 @@
-//! Objections to who is in a secure round, such as another key under a known name. Only the owners of workers can settle
-//! them, so that the round waits, and the members that object are asked once more from time to time.
+//! Handles workers that object to a secure round's masking group, for example because a known name has a new
+//! key. Only a site owner can resolve an objection, so the round waits and asks the objecting members again
+//! periodically.
 
 use super::{
     Action, Member, Millis, Rules, Token,
@@ -9,26 +10,26 @@ use super::{
 };
 use std::collections::BTreeMap;
 
-/// Time after which members that object are asked once more, unless half of the round's deadline is shorter.
+/// The interval at which objecting members are asked again. Capped at half the round's deadline.
 const ASK: Millis = 10_000;
 
-/// Members of the open round that object, or did when they were asked last.
+/// The members that objected when they were last asked, each with its reason.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Objections {
     details: BTreeMap<String, String>,
-    /// Time at which they are asked once more.
+    /// The time at which they are next asked.
     ask_at: Millis,
 }
 
 impl Objections {
-    /// Forgets the objection of a worker that refuses for another reason.
+    /// Forgets the objection of a worker that now declines for another reason.
     pub(super) fn forget(&mut self, worker: &str) {
         self.details.remove(worker);
     }
 }
 
 impl OpenRound {
-    /// Members for whose owners the round waits, and what they object to.
+    /// Returns the objecting members and their reasons, if the round is waiting for their site owners.
     pub(super) fn objections(
         &self,
         roster: &Roster,
@@ -38,7 +39,7 @@ impl OpenRound {
         details.into_iter().flatten().map(|(worker, detail)| (worker.as_str(), detail.as_str()))
     }
 
-    /// Takes the objection of a member whose update is awaited.
+    /// Records an objection from a member whose update is pending.
     pub(super) fn object(
         &mut self,
         worker: &str,
@@ -59,13 +60,13 @@ impl OpenRound {
         }
     }
 
-    /// Gives the members that object if it is time to ask them once more, and arms the timer of the next time.
+    /// Returns the objecting members if it is time to ask them again, and schedules the next retry.
     pub(super) fn due_objectors(&mut self, now: Millis, rules: &Rules, out: &mut Vec<Action>) -> Vec<String> {
         if now < self.objections.ask_at {
             return Vec::new();
         }
         let cohort = &self.cohort;
-        // The others have accepted since.
+        // Drop the members that have since accepted the group.
         self.objections.details.retain(|worker, _| cohort.get(worker) == Some(&Member::Declined));
         let objectors: Vec<String> = self.objections.details.keys().cloned().collect();
         if !objectors.is_empty() {
@@ -80,7 +81,8 @@ impl OpenRound {
         out.push(Action::Arm { token: Token::Objections { round: self.round }, at });
     }
 
-    /// Whether the round lacks nothing but owners that settle their objections. Otherwise it needs another circle.
+    /// Returns whether the round could complete once site owners resolve the objections. Otherwise it needs a
+    /// new masking group.
     pub(super) fn awaits_owners(&self, roster: &Roster, rules: &Rules) -> bool {
         let objections = &self.objections.details;
         let others = self.cohort.len().saturating_sub(objections.len());
@@ -93,7 +95,8 @@ impl OpenRound {
         })
     }
 
-    /// Whether a round with objections has lost a member, so that the next one has another circle.
+    /// Returns whether a round with objections has lost a member, so that the next round has a different
+    /// masking group.
     pub(super) fn lost_objected(&self, roster: &Roster) -> bool {
         let is_gone = |worker: &String| !roster.expected().any(|expected| expected == worker);
         !self.objections.details.is_empty() && self.cohort.keys().any(is_gone)

@@ -1,7 +1,7 @@
-//! The open round: its cohort and what each member has answered, its deadline, its stragglers and its secret.
+//! The state of the open round: its cohort, each member's status, the deadline, stragglers and the secret.
 //!
-//! A run without rounds that anybody waits for has one, too: its number is that of the newest version, and its
-//! cohort are those that train, each on a version of its own.
+//! An asynchronous run also has an open round. Its number is the newest model version, and its cohort is the
+//! workers that are training, each possibly on a different version.
 
 use super::{
     Action, Counted, Decision, Facts, Member, Millis, Opening, Phase, Refusal, Rules, Token,
@@ -12,19 +12,20 @@ use proto::{event::RunEvent, v1::RejectReason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Number of times that a round is asked in which every member refuses, before the run fails.
+/// The number of attempts in which every member may decline before the run fails.
 pub(super) const ATTEMPTS: u32 = 3;
-/// Void rounds in a row after which a run fails: more would be void for the same reason.
+/// The number of consecutive void rounds after which a run fails. Further rounds would be void for the same
+/// reason.
 const VOIDS: u32 = 3;
-/// A worker that masks differently from the others.
+/// The state of a member whose masks do not match those of the others.
 pub(super) const MISFIT: Member = Member::Rejected(RejectReason::Masks);
 
-/// Order to a worker: an update of that round, until that time.
+/// A worker's assignment: the round to train, and its deadline.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Task {
-    /// The round, or the version to train on.
+    /// The round, or in an asynchronous run the model version to train on.
     pub(super) round: u64,
-    /// Time at which it is given up.
+    /// The time at which the task is abandoned.
     pub(super) due_at: Millis,
 }
 
@@ -34,39 +35,39 @@ pub(super) struct OpenRound {
     /// Number of the round, which is also the number of committed rounds.
     pub(super) round: u64,
     pub(super) cohort: BTreeMap<String, Member>,
-    /// Members of a secure round, until it is committed: they stay the same through a pause.
+    /// The masking group of a secure round. It is kept through pauses until the round is committed.
     #[serde(skip)]
     pub(super) circle: Vec<String>,
-    /// Void rounds in a row before this one, and why the last one was.
+    /// The number of consecutive void rounds before this one. `void` holds the reason for the last.
     #[serde(skip)]
     pub(super) voids: u32,
     #[serde(skip)]
     pub(super) void: Option<String>,
-    /// Workers that are left out of the next circles, until they connect anew.
+    /// Workers that are excluded from later masking groups until they reconnect.
     #[serde(skip)]
     pub(super) left_out: BTreeSet<String>,
-    /// Members of a secure round whose owners have to settle something.
+    /// Members of a secure round whose site owners must resolve an objection.
     #[serde(skip)]
     pub(super) objections: Objections,
-    /// Updates of a secure round with which a member had too few neighbours.
+    /// The size of the last set of masked updates that left a member with too few neighbours, or 0.
     #[serde(skip)]
     pub(super) gaps: usize,
-    /// Whether the run ended while this secure round was being summed up.
+    /// Whether the run ended while this secure round was being unmasked.
     #[serde(skip)]
     pub(super) is_spent: bool,
-    /// Members that have taken part in later rounds than this one, and in which last.
+    /// Members that report having taken part in later rounds, each with its last round.
     #[serde(skip)]
     pub(super) ahead: BTreeMap<String, u64>,
-    /// Number of secure rounds that workers have behind them, though this coordinator has not.
+    /// The number of secure rounds that workers have completed, if this coordinator's data is older.
     #[serde(skip)]
     pub(super) lost: u64,
-    /// Members that were drawn more than once, and how often.
+    /// Members that were sampled more than once, and how many times.
     repeated: BTreeMap<String, usize>,
-    /// Number of times that missing updates were asked of somebody else or once more.
+    /// The number of times that missing updates were requested again, from members or substitutes.
     pub(super) attempt: u32,
-    /// Deadlines that passed with too few updates.
+    /// The number of deadlines that passed with too few updates.
     pub(super) shortfalls: u32,
-    /// Updates rejected in this round.
+    /// The number of updates rejected in this round.
     pub(super) rejected: usize,
     /// The last worker that declined or was rejected, with the reason.
     #[serde(skip)]
@@ -80,7 +81,7 @@ pub(super) struct OpenRound {
 }
 
 impl OpenRound {
-    /// Restores the round that was open when the run's facts were stored.
+    /// Restores the round that was open when the run was last persisted.
     pub(super) fn restore(round: u64, opening: Option<Opening>) -> Self {
         let mut open = Self { round, ..Self::default() };
         if let Some(opening) = opening {
@@ -90,17 +91,18 @@ impl OpenRound {
         open
     }
 
-    /// Remembers why a worker sent nothing that counts.
+    /// Records why a worker declined or was rejected.
     pub(super) fn note_refusal(&mut self, worker: &str, detail: &str) {
         self.refusal = Some(format!("; the last one was `{worker}`: {detail}"));
     }
 
-    /// The last such reason, as the end of a sentence.
+    /// Returns the last recorded reason, formatted as a suffix for a failure message.
     pub(super) fn last_refusal(&self) -> &str {
         self.refusal.as_deref().unwrap_or_default()
     }
 
-    /// The durable fact that the round is open, or that its coins are thrown.
+    /// Returns the state to persist for an open round, or for an abandoned round whose secret or group must
+    /// be reused.
     pub(super) fn opening(&self) -> Option<Opening> {
         let secret = self.secrets.secret.clone();
         if self.cohort.is_empty() && !self.circle.is_empty() {
@@ -113,7 +115,7 @@ impl OpenRound {
         Some(Opening { round: self.round, cohort: self.cohort.keys().flat_map(times).collect(), secret })
     }
 
-    /// Sets the cohort, from names that may be repeated.
+    /// Sets the cohort from a list of names, which may contain repeats.
     pub(super) fn set_cohort(&mut self, drawn: Vec<String>) {
         self.cohort.clear();
         self.enlist(&drawn);
@@ -125,43 +127,43 @@ impl OpenRound {
         self.repeated = times;
     }
 
-    /// Adds workers to the cohort, from which updates are awaited.
+    /// Adds workers to the cohort in the `Training` state.
     pub(super) fn enlist(&mut self, workers: &[String]) {
         self.cohort.extend(workers.iter().map(|worker| (worker.clone(), Member::Training)));
     }
 
-    /// Number of times that a member was drawn.
+    /// Returns how many times a member was sampled.
     pub(super) fn draws(&self, worker: &str) -> usize {
         self.repeated.get(worker).copied().unwrap_or(1)
     }
 
-    /// Names of the members, in order.
+    /// Returns the members' names in order.
     pub(super) fn names(&self) -> Vec<String> {
         self.cohort.keys().cloned().collect()
     }
 
-    /// Tells whether an update of a member still counts.
+    /// Returns whether an update from this member would still be accepted.
     pub(super) fn is_awaited(&self, worker: &str) -> bool {
         self.cohort.get(worker).is_some_and(is_awaited)
     }
 
-    /// Members that have not answered.
+    /// Returns the members that have not answered.
     pub(super) fn unanswered(&self) -> Vec<String> {
         let late = self.cohort.iter().filter(|(_, member)| is_awaited(member));
         late.map(|(worker, _)| worker.clone()).collect()
     }
 
-    /// Forgets the members that have answered.
+    /// Removes the members that have answered.
     pub(super) fn retain_unanswered(&mut self) {
         self.cohort.retain(|_, member| is_awaited(member));
     }
 
-    /// Number of members that train and are waited for.
+    /// Returns the number of members that are still training.
     pub(super) fn training(&self) -> usize {
         self.cohort.values().filter(|member| **member == Member::Training).count()
     }
 
-    /// Counted updates, in name order.
+    /// Returns the accepted updates, in name order.
     pub(super) fn counted(&self) -> Vec<Counted> {
         let counted = |(worker, member): (&String, &Member)| match member {
             Member::Counted(facts) => Some(Counted { worker: worker.clone(), facts: *facts }),
@@ -170,27 +172,27 @@ impl OpenRound {
         self.cohort.iter().filter_map(counted).collect()
     }
 
-    /// Number of counted updates.
+    /// Returns the number of accepted updates.
     pub(super) fn updates(&self) -> usize {
         self.cohort.values().filter(|member| matches!(member, Member::Counted(_))).count()
     }
 
-    /// Tells whether nobody is left that could answer.
+    /// Returns whether every member declined or was rejected.
     pub(super) fn all_have_refused(&self) -> bool {
         self.cohort.values().all(is_refusal)
     }
 
-    /// Tells whether a member has refused, or had its update refused.
+    /// Returns whether any member declined or was rejected.
     pub(super) fn any_has_refused(&self) -> bool {
         self.cohort.values().any(is_refusal)
     }
 
-    /// Forgets the members that have refused, so that they may be asked once more.
+    /// Removes the members that declined or were rejected, so that they can be assigned again.
     pub(super) fn forget_refusals(&mut self) {
         self.cohort.retain(|_, member| !is_refusal(member));
     }
 
-    /// Publishes that an update does not count.
+    /// Counts and publishes the rejection of an update.
     pub(super) fn note_rejection(
         &mut self,
         worker: &str,
@@ -207,7 +209,7 @@ impl OpenRound {
         }));
     }
 
-    /// Asks a member for an update: it has all its time before it.
+    /// Sends a member its assignment and restarts its stall timer.
     pub(super) fn assign(
         &mut self,
         worker: &str,
@@ -225,32 +227,32 @@ impl OpenRound {
         });
     }
 
-    /// Arms the timer of the present attempt, for its deadline or for an earlier time.
+    /// Sets the timer that ends the current attempt, at the deadline or earlier.
     pub(super) fn arm_attempt(&self, at: Millis, out: &mut Vec<Action>) {
         let token = Token::Deadline { round: self.round, attempt: self.attempt };
         out.push(Action::Arm { token, at });
     }
 
-    /// Sets the deadline, and arms its timer.
+    /// Sets the deadline and its timer.
     pub(super) fn arm_deadline(&mut self, at: Millis, out: &mut Vec<Action>) {
         self.deadline_at = at;
         self.arm_attempt(at, out);
     }
 
-    /// Arms the timer of the next look for members that stand still.
+    /// Schedules the next check for stalled members.
     pub(super) fn arm_motion(&mut self, at: Millis, out: &mut Vec<Action>) {
         self.motions.motion_at = at;
         out.push(Action::Arm { token: Token::Motion { round: self.round }, at });
     }
 
-    /// Tells whether a member is connected and waited for, and stands still.
+    /// Returns whether a member is connected and training but makes no progress.
     pub(super) fn stands_still(&self, worker: &str, roster: &Roster, now: Millis, rules: &Rules) -> bool {
         self.cohort.get(worker) == Some(&Member::Training)
             && roster.is_connected(worker)
             && self.motions.stands_still(worker, now, rules.stuck_ms)
     }
 
-    /// Members of `workers` that are connected and stand still.
+    /// Returns those of `workers` that are connected but make no progress.
     pub(super) fn stuck_among(
         &self,
         workers: &[String],
@@ -261,7 +263,7 @@ impl OpenRound {
         workers.iter().filter(|worker| self.stands_still(worker, roster, now, rules)).cloned().collect()
     }
 
-    /// Answers a worker that offers an update in a run with rounds.
+    /// Decides whether a worker may upload an update in a synchronous run.
     pub(super) fn offer(&self, worker: &str, round: u64, phase: &Phase, rules: &Rules) -> Decision {
         let is_counted = matches!(self.cohort.get(worker), Some(Member::Counted(_)));
         if rules.secure && round == self.round && is_counted {
@@ -285,7 +287,7 @@ impl OpenRound {
         }
     }
 
-    /// Counts an update that was accepted.
+    /// Records and publishes an accepted update.
     pub(super) fn count(
         &mut self,
         worker: &str,
@@ -305,7 +307,7 @@ impl OpenRound {
         }));
     }
 
-    /// Fewest updates with which the round is closed.
+    /// Returns the minimum number of updates with which the round can close.
     pub(super) fn needed(&self, rules: &Rules) -> usize {
         if !rules.secure {
             return rules.needed();
@@ -316,7 +318,7 @@ impl OpenRound {
         enough.max(rules.min_updates).max(more)
     }
 
-    /// Whether waiting longer would bring no further update.
+    /// Returns whether waiting longer cannot bring another update.
     pub(super) fn is_in_vain(&self, roster: &Roster, rules: &Rules) -> bool {
         if rules.secure {
             self.unanswered().is_empty() && !self.awaits_owners(roster, rules)
@@ -325,13 +327,13 @@ impl OpenRound {
         }
     }
 
-    /// Leaves workers whose masks did not fit out of the next circles, whose sums they would spoil.
+    /// Excludes workers with mismatched masks from later masking groups, whose sums they would corrupt.
     pub(super) fn leave_out_misfits(&mut self) {
         let misfits = self.cohort.iter().filter(|(_, member)| **member == MISFIT);
         self.left_out.extend(misfits.map(|(worker, _)| worker.clone()));
     }
 
-    /// Asks for the commit of the round.
+    /// Enters `Committing` and asks the driver to commit the round.
     pub(super) fn commit(&self, phase: &mut Phase, pace: &Pace, roster: &Roster, out: &mut Vec<Action>) {
         *phase = Phase::Committing;
         let round = self.round;
@@ -346,9 +348,9 @@ impl OpenRound {
         });
     }
 
-    /// Forgets what belongs to a round that the disk has. `updates`: number of those that were counted.
+    /// Clears the state of a committed round. `updates` is the number of accepted updates.
     pub(super) fn leave(&mut self, updates: usize, roster: &mut Roster, rules: &Rules) {
-        // Newcomers of a void round are still to come into the server's means over all members.
+        // Workers that joined in a void round are not yet part of the server's means over all members.
         let is_void = rules.secure && updates == 0 && self.round > 0;
         if !is_void {
             roster.population_before = roster.members.len();
@@ -362,7 +364,8 @@ impl OpenRound {
         }
     }
 
-    /// Takes the reason for which the run fails, if several of its `rounds` are void one after the other, or all.
+    /// Returns the run's failure reason if too many consecutive rounds were void, or all of its `rounds`
+    /// were.
     pub(super) fn take_void_failure(&mut self, rounds: u64) -> Option<String> {
         let voids = self.voids;
         if u64::from(voids) < rounds.clamp(1, VOIDS.into()) {
@@ -379,7 +382,7 @@ fn is_awaited(member: &Member) -> bool {
     matches!(member, Member::Training | Member::Lost)
 }
 
-/// Tells whether a member has refused, or had its update refused.
+/// Returns whether a member declined or was rejected.
 pub(super) fn is_refusal(member: &Member) -> bool {
     matches!(member, Member::Declined | Member::Rejected(_))
 }

@@ -1,12 +1,16 @@
-//! The pace of a run: in rounds, or without rounds that anybody waits for (`[async]` in a run file). In the latter,
-//! workers train on the version that was the newest when they were asked, updates gather in a buffer, and a full
-//! buffer makes a version.
+//! Whether a run is synchronous or asynchronous (`[async]` in the run file), and the state of an asynchronous
+//! run.
 //!
-//! The run's round is the number of the version. The cohort holds whoever trains, each on a version of its
-//! own, its *task*. Three rules differ from a round's. *An update is durable before its worker hears so*:
-//! the buffer outlives a crash, and a task whose update is in it is over. *A worker trains a version once*:
-//! equal tasks would draw equal batches. *Whoever is free is asked at once*, until as many train as may; a
-//! worker that is lost, late, or too many versions behind gives its place to another.
+//! In an asynchronous run, each worker trains on the model version that was newest when it was assigned. That
+//! assignment is its *task*. Updates collect in a buffer, and a full buffer produces the next version. The
+//! run's round number is the version number, and the cohort is the workers that are training. Three rules
+//! differ from synchronous rounds:
+//!
+//! * An update is durable before it is acknowledged. The buffer survives a crash, and a task ends once its
+//!   update is in it.
+//! * A worker trains each version at most once, because the same task would sample the same batches.
+//! * An idle worker is assigned at once, up to the concurrency limit. A worker that is disconnected, late or
+//!   too many versions behind loses its slot.
 
 use super::{
     Counted, Decision, Facts, Kept, Millis, Phase,
@@ -16,31 +20,31 @@ use proto::{spec::AsyncSpec, v1::RejectReason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An update that waits in the buffer, or is being committed. Durable.
+/// An update that is in the buffer or being committed. It is persisted with the run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Buffered {
     /// Name of the worker that trained it.
     pub worker: String,
-    /// The version that it was trained on.
+    /// The model version that the update was trained on.
     pub version: u64,
-    /// Number of versions that the model had moved on when the update came.
+    /// How many versions the model had advanced when the update arrived.
     pub staleness: u64,
-    /// Scalars of the update.
+    /// The update's example count, loss and training time.
     pub facts: Facts,
-    /// Digest of its values and the other scalars, as the driver keeps them.
+    /// The digest of the stored values, and the remaining metadata needed to aggregate them.
     pub kept: Kept,
 }
 
-/// The durable facts of a run without rounds.
+/// The persistent state of an asynchronous run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct AsyncState {
-    /// Workers that train, and the version that each trains on.
+    /// The workers that are training, each with the model version it trains on.
     pub tasks: BTreeMap<String, u64>,
     /// Accepted updates, in order of arrival.
     pub buffer: Vec<Buffered>,
 }
 
-/// Tasks and buffer of a run without rounds.
+/// The tasks and buffer of an asynchronous run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct AsyncRound {
     pub(super) rules: AsyncSpec,
@@ -48,19 +52,19 @@ pub(super) struct AsyncRound {
     pub(super) async_state: AsyncState,
     /// Deadline of each worker's task.
     pub(super) deadlines: BTreeMap<String, Millis>,
-    /// Accepted updates whose workers have not been told so: (worker, version).
+    /// Accepted updates that are not yet acknowledged, as (worker, version).
     pub(super) untold: Vec<(String, u64)>,
-    /// Workers whose last task was given up: asked when nobody else is left, and not waited for.
+    /// Workers whose last task timed out. They are assigned last, and the run does not wait for them.
     pub(super) late: BTreeSet<String>,
 }
 
 impl AsyncRound {
-    /// Tells whether a worker trains that version.
+    /// Returns whether a worker is training on this version.
     pub(super) fn has_task(&self, worker: &str, version: u64) -> bool {
         self.async_state.tasks.get(worker) == Some(&version)
     }
 
-    /// Forgets a worker's task.
+    /// Removes a worker's task.
     pub(super) fn end_task(&mut self, worker: &str, open: &mut OpenRound) {
         self.async_state.tasks.remove(worker);
         self.deadlines.remove(worker);
@@ -68,7 +72,7 @@ impl AsyncRound {
         open.motions.forget(worker);
     }
 
-    /// The order that a worker has, or would have if it were asked.
+    /// Returns a worker's current task, or the task that it would be assigned.
     pub(super) fn task_of(&self, worker: &str, open: &OpenRound) -> Task {
         Task {
             round: self.async_state.tasks.get(worker).copied().unwrap_or(open.round),
@@ -76,7 +80,7 @@ impl AsyncRound {
         }
     }
 
-    /// The answer to an update that a worker offers, before its bytes move.
+    /// Decides whether a worker may upload an update. Called before the payload is sent.
     pub(super) fn offer(&self, worker: &str, version: u64, open: &OpenRound, phase: &Phase) -> Decision {
         if open.round.saturating_sub(version) > self.rules.max_staleness() {
             return Decision::reject(RejectReason::TooStale, self.too_stale(version, open.round));
@@ -92,7 +96,7 @@ impl AsyncRound {
         Decision::Accept
     }
 
-    /// Explains why an update of that version is refused for its age.
+    /// Returns the rejection message for an update that is too stale.
     pub(super) fn too_stale(&self, version: u64, round: u64) -> String {
         format!(
             "trained on version {version}, the run is at {round}: {} versions behind, at most {} are accepted",
@@ -102,13 +106,13 @@ impl AsyncRound {
     }
 }
 
-/// Pace of a run.
+/// Whether a run is synchronous or asynchronous.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(from = "Option<AsyncRound>", into = "Option<AsyncRound>")]
 pub(super) enum Pace {
-    /// The cohort trains one version together, and the round closes when it has answered.
+    /// Synchronous: the whole cohort trains on one version, and the round closes when it has answered.
     Rounds,
-    /// Each worker has a task of its own, and a full buffer makes a version.
+    /// Asynchronous: each worker has a separate task, and a full buffer produces a version.
     Buffered(AsyncRound),
 }
 
@@ -128,7 +132,7 @@ impl From<Pace> for Option<AsyncRound> {
 }
 
 impl Pace {
-    /// Creates the pace that a run file asks for, with the tasks and the buffer that were stored.
+    /// Selects the schedule from the run file's `[async]` section, and restores the stored tasks and buffer.
     pub(super) fn new(rules: Option<AsyncSpec>, async_state: AsyncState) -> Self {
         let tasks = |rules| AsyncRound {
             rules,
@@ -140,12 +144,12 @@ impl Pace {
         rules.map(tasks).into()
     }
 
-    /// Tells whether the run has no rounds that anybody waits for.
+    /// Returns whether the run is asynchronous.
     pub(super) fn is_buffered(&self) -> bool {
         matches!(self, Self::Buffered(_))
     }
 
-    /// The durable facts of a run without rounds.
+    /// Returns the persistent state of an asynchronous run.
     pub(super) fn async_state(&self) -> Option<&AsyncState> {
         match self {
             Self::Rounds => None,
@@ -153,7 +157,7 @@ impl Pace {
         }
     }
 
-    /// The order that a worker has, which in rounds is the same for all.
+    /// Returns a worker's task. In a synchronous run, all workers have the same task.
     pub(super) fn task_of(&self, worker: &str, open: &OpenRound) -> Task {
         match self {
             Self::Rounds => Task { round: open.round, due_at: open.deadline_at },
@@ -161,14 +165,14 @@ impl Pace {
         }
     }
 
-    /// The updates that a commit counts.
+    /// Returns the updates that the next commit aggregates.
     pub(super) fn counted(&self, open: &OpenRound) -> Vec<Counted> {
         let Self::Buffered(tasks) = self else { return open.counted() };
         let counted = |one: &Buffered| Counted { worker: one.worker.clone(), facts: one.facts };
         tasks.async_state.buffer.iter().map(counted).collect()
     }
 
-    /// Forgets the tasks of a run without rounds, and at its end the buffer, too.
+    /// Clears the tasks of an asynchronous run, and also its buffer if the run has ended.
     pub(super) fn abandon(&mut self, is_over: bool, open: &mut OpenRound) {
         let Self::Buffered(tasks) = self else { return };
         open.cohort.clear();

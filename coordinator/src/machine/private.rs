@@ -1,27 +1,28 @@
-//! Secrets of private runs, and what differs in such a run. The cohort is drawn by secret coins: nobody stands
-//! in for a worker that does not answer, a round closes with whatever came, even with nothing, and a round that
-//! was given up is opened again with the same coins. Whoever took part as often as was paid for is not asked
-//! again.
+//! The per-round secrets of a private run.
+//!
+//! When the cohort is sampled in secret, there are no substitutes, and a round closes with however many
+//! updates arrived, even none. An abandoned round reopens with the same secret. A worker that has reached its
+//! participation limit is not assigned again.
 
 use crate::private::Secret;
 use serde::{Deserialize, Serialize};
 
-/// Secrets from which noise and secret draws come.
+/// The secrets that seed a round's noise and cohort sampling.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Secrets {
-    /// Secret of the open round, or of one that was given up; forgotten when the round is committed.
+    /// The secret of the open or abandoned round. It is erased when the round is committed.
     pub(super) secret: Option<Secret>,
-    /// Secret of the next round, drawn ahead.
+    /// The secret for the next round, generated in advance.
     pub(super) fresh: Option<Secret>,
 }
 
 impl Secrets {
-    /// The secret that the next round to open has: that of a round that was given up, or the fresh one.
+    /// Returns the secret for the next round to open: that of an abandoned round, or else the fresh one.
     pub(super) fn next(&self) -> Option<&Secret> {
         self.secret.as_ref().or(self.fresh.as_ref())
     }
 
-    /// Gives the next secret to the round that opens.
+    /// Assigns the next secret to the round that is opening.
     pub(super) fn use_next(&mut self) {
         if self.secret.is_none() {
             self.secret = self.fresh.take();

@@ -1,55 +1,54 @@
-//! The workers of a run: who is there, who is quarantined, and who was counted when.
+//! The workers of a run: their connection state, quarantine and participation history.
 //!
-//! A worker that lost its connection a moment ago still counts as there: a restart of a few seconds
-//! must not change the cohort, or an interrupted run would train another model than an undisturbed
-//! one. Only after `rejoin_ms` is it given up.
+//! A disconnected worker stays eligible for `rejoin_ms`. A restart of a few seconds must not change the
+//! cohort, or an interrupted run would train a different model than an uninterrupted one.
 
 use super::{Action, Millis, Restored, Rules, Token, sampling::Observations};
 use proto::event::RunEvent;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Connection of a worker.
+/// A worker's connection state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Presence {
-    /// The worker's session is alive.
+    /// The worker is connected.
     Connected,
-    /// Lost at this time, and waited for.
+    /// The worker disconnected at this time, and the run waits for it to return.
     LostAt(Millis),
-    /// Lost for too long.
+    /// The worker has been disconnected for too long.
     Gone,
 }
 
-/// Workers of a run, with everything about them that outlives a round.
+/// The per-worker state that outlives a round.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Roster {
-    /// Workers that ever were in a cohort's draw.
+    /// Every worker that has ever been a candidate for a cohort.
     pub(super) members: BTreeSet<String>,
     /// Number of members when the last round was committed.
     pub(super) population_before: usize,
     presence: BTreeMap<String, Presence>,
-    /// The last round in which each worker's update was counted and committed.
+    /// For each worker, the last committed round that included its update.
     pub(super) committed: BTreeMap<String, u64>,
-    /// Rounds that counted each worker.
+    /// For each worker, the number of rounds that included its update.
     pub(super) participations: BTreeMap<String, u64>,
-    /// Faulty updates of each worker since its last good one.
+    /// For each worker, the number of invalid updates since its last valid one.
     strikes: BTreeMap<String, u32>,
-    /// Workers that an operator has to release before they are asked.
+    /// Workers that get no assignments until an operator releases them.
     quarantined: BTreeSet<String>,
-    /// Workers whose model or program cannot train the run, until they connect anew; never in a simulation.
+    /// Workers whose model or binary cannot train the run, until they reconnect. Not used in simulations.
     #[serde(skip)]
     unable: BTreeSet<String>,
-    /// Members whose keys for masks were not stored; never in a simulation.
+    /// Members whose masking keys were not stored. Not used in simulations.
     #[serde(skip)]
     pub(super) keyless: BTreeSet<String>,
     #[serde(flatten)]
     pub(super) observations: Observations,
-    /// The last published `Waiting`, so that it is said once.
+    /// The last published `Waiting` event, to avoid repeating it.
     said_waiting: Option<(usize, usize)>,
 }
 
 impl Roster {
-    /// Restores the workers from a run's stored facts; nobody is connected yet.
+    /// Restores the roster from a stored run. No worker is connected yet.
     pub(super) fn restore(restored: &Restored) -> Self {
         Self {
             members: restored.members.clone(),
@@ -62,27 +61,27 @@ impl Roster {
         }
     }
 
-    /// Tells whether a worker's session is alive.
+    /// Returns whether a worker is connected.
     pub(super) fn is_connected(&self, worker: &str) -> bool {
         self.presence.get(worker) == Some(&Presence::Connected)
     }
 
-    /// Connected workers, in name order.
+    /// Returns the connected workers, in name order.
     pub(super) fn connected(&self) -> impl Iterator<Item = &String> {
         self.with(|presence| presence == Presence::Connected)
     }
 
-    /// Connected workers that are not quarantined, in name order.
+    /// Returns the connected workers that are not quarantined, in name order.
     pub(super) fn available(&self) -> impl Iterator<Item = &String> {
         self.connected().filter(move |worker| !self.is_quarantined(worker))
     }
 
-    /// Workers that are lost and waited for, in name order.
+    /// Returns the disconnected workers that may still return, in name order.
     pub(super) fn lost(&self) -> impl Iterator<Item = &String> {
         self.with(|presence| matches!(presence, Presence::LostAt(_)))
     }
 
-    /// Workers that are connected or waited for, in name order.
+    /// Returns the workers that are connected or may still return, in name order.
     pub(super) fn expected(&self) -> impl Iterator<Item = &String> {
         self.with(|presence| presence != Presence::Gone)
     }
@@ -91,31 +90,31 @@ impl Roster {
         self.presence.iter().filter(move |(_, presence)| is_wanted(**presence)).map(|(worker, _)| worker)
     }
 
-    /// Notes a worker's connection; tells whether the worker had been lost.
+    /// Marks a worker as connected. Returns whether it had been disconnected.
     pub(super) fn connect(&mut self, worker: &str) -> bool {
         self.unable.remove(worker);
         let before = self.presence.insert(worker.to_owned(), Presence::Connected);
         before.is_some_and(|before| before != Presence::Connected)
     }
 
-    /// Notes that a worker is lost, and waits `rejoin_ms` for it.
+    /// Marks a worker as disconnected, and waits `rejoin_ms` for it to return.
     pub(super) fn lose(&mut self, worker: &str, now: Millis, rejoin_ms: Millis, out: &mut Vec<Action>) {
         self.presence.insert(worker.to_owned(), Presence::LostAt(now));
         let token = Token::Rejoin { worker: worker.to_owned(), since: now };
         out.push(Action::Arm { token, at: now + rejoin_ms });
     }
 
-    /// Tells whether a worker was lost at that time and has not been back.
+    /// Returns whether a worker disconnected at this time and has not returned since.
     pub(super) fn is_lost_since(&self, worker: &str, since: Millis) -> bool {
         self.presence.get(worker) == Some(&Presence::LostAt(since))
     }
 
-    /// Stops waiting for a lost worker.
+    /// Stops waiting for a disconnected worker.
     pub(super) fn give_up(&mut self, worker: &str) {
         self.presence.insert(worker.to_owned(), Presence::Gone);
     }
 
-    /// Tells whether an operator has to release a worker before it is asked.
+    /// Returns whether a worker is quarantined.
     pub(super) fn is_quarantined(&self, worker: &str) -> bool {
         self.quarantined.contains(worker)
     }
@@ -125,7 +124,7 @@ impl Roster {
         self.quarantined.insert(worker.to_owned());
     }
 
-    /// Lets a quarantined worker in, without its strikes; tells whether it was quarantined.
+    /// Releases a worker from quarantine and resets its rejection count. Returns whether it was quarantined.
     pub(super) fn release(&mut self, worker: &str) -> bool {
         let was_quarantined = self.quarantined.remove(worker);
         if was_quarantined {
@@ -134,12 +133,13 @@ impl Roster {
         was_quarantined
     }
 
-    /// Forgets a worker's strikes.
+    /// Resets a worker's count of consecutive rejections.
     pub(super) fn forgive(&mut self, worker: &str) {
         self.strikes.remove(worker);
     }
 
-    /// Counts a faulty update; after `most` of them in a row the worker is quarantined, with 0 never.
+    /// Counts an invalid update, and quarantines the worker after `most` in a row. A `most` of 0 disables
+    /// quarantine.
     pub(super) fn strike(&mut self, worker: &str, most: u32, out: &mut Vec<Action>) {
         let strikes = self.strikes.entry(worker.to_owned()).or_default();
         *strikes += 1;
@@ -151,25 +151,26 @@ impl Roster {
         }
     }
 
-    /// Notes that a worker's model or program cannot train the run.
+    /// Records that a worker's model or binary cannot train the run.
     pub(super) fn note_unable(&mut self, worker: &str) {
         self.unable.insert(worker.to_owned());
     }
 
-    /// Tells whether a worker can train the run, as far as it has said.
+    /// Returns false if the worker has reported that it cannot train the run.
     pub(super) fn is_able(&self, worker: &str) -> bool {
         !self.unable.contains(worker)
     }
 
-    /// Workers that may be in the cohort of a round, in name order.
+    /// Returns the workers that may be sampled for a round, in name order.
     pub(super) fn eligible(&self, round: u64, rules: &Rules) -> Vec<&str> {
         let mut eligible = self.allowed(round, rules);
         eligible.retain(|worker| self.is_able(worker));
         eligible
     }
 
-    /// Workers that may be in the cohort of a round that needs so many. If too few are able, the others are asked once
-    /// more: they were mended, or the run ends with their reason.
+    /// Returns the candidates for a round that needs `needed` workers. If there are too few, includes those
+    /// that reported they cannot train the run: either they have been fixed, or the run fails with their
+    /// reason.
     pub(super) fn eligible_for(&self, round: u64, needed: usize, rules: &Rules) -> Vec<&str> {
         let eligible = self.eligible(round, rules);
         if eligible.len() < needed { self.allowed(round, rules) } else { eligible }
@@ -182,7 +183,7 @@ impl Roster {
             .collect()
     }
 
-    /// Tells whether the cap on a worker's rounds lets it take part in that round.
+    /// Returns whether the participation limit allows a worker to take part in this round.
     fn has_rounds_left(&self, worker: &str, round: u64, rules: &Rules) -> bool {
         let Some((most, separation)) = rules.cap else { return true };
         let taken = self.participations.get(worker).copied().unwrap_or(0);
@@ -190,13 +191,13 @@ impl Roster {
         taken < most && far
     }
 
-    /// Notes that a committed round has counted a worker.
+    /// Records that a committed round included a worker's update.
     pub(super) fn count(&mut self, worker: &str, round: u64) {
         self.committed.insert(worker.to_owned(), round);
         *self.participations.entry(worker.to_owned()).or_default() += 1;
     }
 
-    /// Publishes that too few workers are there, unless that was the last thing said.
+    /// Publishes that too few workers are available, unless the last such event had the same numbers.
     pub(super) fn say_waiting(&mut self, eligible: usize, needed: usize, out: &mut Vec<Action>) {
         if self.said_waiting != Some((eligible, needed)) {
             self.said_waiting = Some((eligible, needed));
@@ -204,7 +205,7 @@ impl Roster {
         }
     }
 
-    /// Notes that enough workers are there: the next shortage is published, even if it is like the last one.
+    /// Ends a wait for workers, so that the next shortage is published even if its numbers are the same.
     pub(super) fn end_waiting(&mut self) {
         self.said_waiting = None;
     }

@@ -1,63 +1,63 @@
-//! Rules of a run: the part of its file that the machine must know.
+//! The settings from a run file that the state machine needs.
 
 use super::Millis;
 use algorithms::{cohort::draw::Sampler, evaluation::Criteria};
 use proto::spec::{AsyncSpec, RunSpec};
 use serde::{Deserialize, Serialize};
 
-/// Time without progress after which a worker is stuck, unless half of the deadline is shorter. A step
-/// of the largest model here takes seconds, and reports come between steps.
+/// The time without progress after which a worker counts as stalled, capped at half the deadline. Workers
+/// report between steps, and a step of the largest built-in model takes seconds.
 const STUCK: Millis = 30_000;
 
-/// Rules by which the machine plays a run.
+/// The settings that control the state machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Rules {
-    /// Seed of the run, from which cohorts are drawn.
+    /// The run's seed, used to sample cohorts.
     pub seed: u64,
-    /// Rounds to commit.
+    /// The number of rounds to commit.
     pub rounds: u64,
-    /// Share of the eligible workers in a cohort.
+    /// The fraction of eligible workers in a cohort.
     pub fraction: Option<f64>,
     /// Number of workers in a cohort.
     pub size: Option<usize>,
-    /// Updates that a round needs to be committed.
+    /// The minimum number of updates to commit a round.
     pub min_updates: usize,
-    /// Workers that the first round needs to open.
+    /// The minimum number of workers to open the first round.
     pub min_workers: usize,
     /// Time from the opening of a round to its deadline.
     pub deadline_ms: Millis,
-    /// Time without progress after which a connected worker is stuck.
+    /// The time without progress after which a connected worker counts as stalled.
     pub stuck_ms: Millis,
-    /// Time for which a lost worker is waited for.
+    /// How long the run waits for a disconnected worker.
     pub rejoin_ms: Millis,
-    /// Rejections in a row until a worker is quarantined; 0: never.
+    /// The number of consecutive rejections that quarantines a worker. 0 disables quarantine.
     pub quarantine_after: u32,
-    /// Rounds between two federated evaluations; 0: never.
+    /// The number of rounds between federated evaluations. 0 disables them.
     pub federated_every: u64,
-    /// Time for which a federated evaluation waits.
+    /// The timeout of a federated evaluation.
     pub evaluation_ms: Millis,
-    /// Whether rounds get noise, for which each opening has a secret.
+    /// Whether the coordinator adds noise, so that each round needs a secret.
     pub noised: bool,
-    /// Probability with which each worker is in a cohort, drawn in secret.
+    /// The probability with which each worker joins a cohort under secret Poisson sampling.
     pub rate: Option<f64>,
-    /// Sampler that draws a cohort; `None`: uniformly.
+    /// The cohort sampler. `None` samples uniformly.
     pub sampler: Option<Sampler>,
-    /// Most rounds that count one worker, and the smallest distance of two of them.
+    /// The participation limit: the most rounds per worker, and the minimum distance between two of them.
     pub cap: Option<(u64, u64)>,
-    /// Whether updates are masked, and only their sum is seen.
+    /// Whether the run uses secure aggregation.
     #[serde(skip)]
     pub secure: bool,
-    /// Buffering of updates, in a run without rounds that anybody waits for.
+    /// The settings of an asynchronous run.
     #[serde(rename = "flow")]
     pub asynchronous: Option<AsyncSpec>,
-    /// Criteria by which rounds are judged; `None`: the run does not ask which is the best.
+    /// The criteria for the best round and early stopping. `None` if the run selects no best round.
     #[serde(default)]
     pub criteria: Option<Criteria>,
 }
 
 impl Rules {
-    /// Updates that a round needs to be committed: none if its cohort is drawn in secret, since such a round
-    /// closes with whatever came.
+    /// Returns the minimum number of updates to commit a round. This is 0 under secret sampling, where a
+    /// round closes with however many arrived.
     pub(super) fn needed(&self) -> usize {
         if self.rate.is_some() { 0 } else { self.min_updates }
     }

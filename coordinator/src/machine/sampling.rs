@@ -1,32 +1,32 @@
-//! Cohorts that are not drawn uniformly: by what was seen of each worker, its number of examples and its
-//! last loss, which are durable facts of the run, so that a restart draws the same.
+//! Non-uniform cohort sampling, based on each worker's example count and last loss. Both are persisted with
+//! the run, so a restart samples the same cohort.
 
 use super::{Facts, Rules};
 use algorithms::cohort::draw::{Candidate, Sampler};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Scalars of a worker's last counted update, by which samplers choose.
+/// The statistics of a worker's last accepted update that samplers use.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
-    /// Training examples.
+    /// Number of training examples.
     pub examples: u64,
     /// Mean training loss.
     pub loss: Option<f64>,
 }
 
-/// Observations of the workers, by which a cohort is drawn.
+/// The per-worker statistics that cohort samplers use.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Observations {
-    /// Profiles of the workers whose updates were counted, if the sampler looks at them.
+    /// The profiles of workers with accepted updates. Empty unless the sampler uses profiles.
     pub(super) profiles: BTreeMap<String, Profile>,
-    /// Shares of labels that each worker holds, where a driver knows them.
+    /// Each worker's label distribution, if the driver knows it.
     pub(super) histograms: BTreeMap<String, Vec<f64>>,
 }
 
 impl Observations {
-    /// Draws the cohort of a round, with repetitions where the sampler makes some. A worker of which
-    /// nothing is known counts as the largest that is known.
+    /// Samples the cohort of a round, with repeats if the sampler uses replacement. A worker without a
+    /// profile gets the largest known example count.
     pub(super) fn draw(&self, eligible: &[&str], size: usize, round: u64, rules: &Rules) -> Vec<String> {
         let sampler = rules.sampler.unwrap_or_default();
         let largest = self.profiles.values().map(|profile| profile.examples).max().unwrap_or(1);
@@ -44,7 +44,7 @@ impl Observations {
         drawn.into_iter().map(str::to_owned).collect()
     }
 
-    /// Notes the scalars of a counted update, if the sampler looks at them.
+    /// Updates a worker's profile from an accepted update, if the sampler uses profiles.
     pub(super) fn learn(&mut self, worker: &str, facts: Facts, sampler: Option<Sampler>) {
         if sampler.is_some_and(needs_profiles) {
             let profile = Profile { examples: facts.examples, loss: facts.train_loss };
@@ -53,7 +53,7 @@ impl Observations {
     }
 }
 
-/// Tells whether a sampler looks at the profiles of workers.
+/// Returns whether a sampler uses worker profiles.
 pub fn needs_profiles(sampler: Sampler) -> bool {
     matches!(sampler, Sampler::SizeWeighted {} | Sampler::PowerOfChoice { .. })
 }

@@ -1,9 +1,10 @@
-//! The end of a round whose updates are masked: a set of updates is named durably, helpers among the workers vote for it
-//! and give the shares by which its masks are taken off (`masks::closing`), and only then it is committed.
+//! Unmasks a secure round. The set of masked updates is persisted first. Helper workers then vote for the set
+//! and reveal the shares that remove its masks (`masks::closing`). Only then is the round committed.
 //!
-//! A round has one circle and one set. Its workers stay the same through pauses and restarts, nobody stands in for one
-//! that is missing, and a round that cannot be finished is void: committed without a change, so that the next number
-//! follows. A second try with another set would show one worker's update in the difference of two sums.
+//! A round has exactly one masking group and one set, because the difference between the sums of two sets
+//! could reveal a single update. The group survives pauses and restarts, and there are no substitutes. A
+//! round that cannot finish is *void*: it is committed without changing the model, and the run continues with
+//! the next round number.
 
 use super::{
     Action, Facts, Member, Millis, Rules, Token,
@@ -18,21 +19,21 @@ use masks::{
 };
 use proto::{event::RunEvent, v1::DeclineReason};
 
-/// Scalars of a masked update: only the sum has others.
+/// Placeholder metadata for a masked update. The real values are known only for the sum.
 pub(crate) const MASKED: Facts = Facts { examples: 1, train_loss: None, seconds: 0.0 };
 
-/// Answer of a worker that was asked to help.
+/// A helper's answer to an unmasking request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// Vote for the set.
+    /// The helper's vote for the set.
     Vote(Signature),
-    /// Shares of the keys.
+    /// The helper's key shares.
     Shares(Vec<u8>),
-    /// Reason not to help.
+    /// The helper's reason for declining.
     Objection(String),
 }
 
-/// The parts of the machine that the end of a secure round needs.
+/// A view of the parts of the state machine that are needed to unmask a secure round.
 pub(super) struct Unmasking<'a> {
     pub(super) rules: &'a Rules,
     pub(super) now: Millis,
@@ -40,12 +41,12 @@ pub(super) struct Unmasking<'a> {
     pub(super) roster: &'a Roster,
     pub(super) phase: &'a mut Phase,
     pub(super) open: &'a mut OpenRound,
-    /// Set of masked updates that is being summed up.
+    /// The set of masked updates that is being unmasked.
     pub(super) closing: &'a mut Option<Box<Closing>>,
 }
 
 impl Unmasking<'_> {
-    /// Takes the set of the round's updates. `counted`: names of the workers whose updates are in it.
+    /// Adopts the round's sealed set. `counted` names the workers whose updates are in it.
     pub(super) fn lend(&mut self, closing: Closing, counted: &[String]) {
         for (worker, member) in &mut self.open.cohort {
             if counted.contains(worker) {
@@ -57,7 +58,7 @@ impl Unmasking<'_> {
         *self.closing = Some(Box::new(closing));
     }
 
-    /// Asks all helpers that are there, for a set that is durable.
+    /// Starts unmasking a persisted set by sending requests to all connected helpers.
     pub(super) fn begin_closing(&mut self, out: &mut Vec<Action>) {
         let Some(closing) = self.closing.as_deref() else { return };
         *self.phase = Phase::Closing;
@@ -69,14 +70,14 @@ impl Unmasking<'_> {
         }
     }
 
-    /// Asks a helper that has connected for what it has not given.
+    /// Asks a connected helper for the vote or shares that it has not sent yet.
     pub(super) fn greet_helper(&mut self, worker: &str, out: &mut Vec<Action>) {
         if let Some(helper) = self.helper(worker) {
             self.tell_closing(News::Joined(helper), out);
         }
     }
 
-    /// Takes a helper's answer.
+    /// Handles a helper's answer.
     pub(super) fn answered(&mut self, worker: &str, round: u64, answer: Answer, out: &mut Vec<Action>) {
         let Some(helper) = self.helper(worker).filter(|_| round == self.open.round) else { return };
         let news = match answer {
@@ -92,14 +93,14 @@ impl Unmasking<'_> {
         self.tell_closing(news, out);
     }
 
-    /// Ends a wait for helpers.
+    /// Handles the timeout for helpers.
     pub(super) fn closing_deadline(&mut self, round: u64, out: &mut Vec<Action>) {
         if round == self.open.round && *self.phase == Phase::Closing {
             self.tell_closing(News::Deadline, out);
         }
     }
 
-    /// Commits the round whose masks are off, unless its sum is none.
+    /// Commits the unmasked round, or voids it if the sum is invalid.
     pub(super) fn unmasked(&mut self, round: u64, fault: Option<String>, out: &mut Vec<Action>) {
         if round != self.open.round || *self.phase != Phase::Closing {
             return;
@@ -113,8 +114,8 @@ impl Unmasking<'_> {
         }
     }
 
-    /// Commits the round without a change. `without`: a worker that is left out of the next circle, until it connects
-    /// anew.
+    /// Commits the round without changing the model. `without` is a worker to exclude from masking groups
+    /// until it reconnects.
     pub(super) fn void(&mut self, reason: String, without: Option<String>, out: &mut Vec<Action>) {
         *self.closing = None;
         self.open.voids += 1;
@@ -128,7 +129,7 @@ impl Unmasking<'_> {
         self.open.commit(self.phase, self.pace, self.roster, out);
     }
 
-    /// Ends a deadline with too few updates in vain, after as many as others get.
+    /// Voids a secure round that has used up its attempts without enough updates. Returns whether it did.
     pub(super) fn gives_up(&mut self, out: &mut Vec<Action>) -> bool {
         if self.rules.secure && self.open.awaits_owners(self.roster, self.rules) {
             self.open.shortfalls = 0;
@@ -144,17 +145,19 @@ impl Unmasking<'_> {
         let is_counted = !self.open.lost_objected(self.roster);
         self.void(reason, None, out);
         if !is_counted {
-            // The next one has another circle, and waits for owners as this one did.
+            // The next round has a different group and waits for site owners again, so this one does not
+            // count as a failure.
             self.open.voids = voids;
         }
         true
     }
 
-    /// Takes a member's word that it has taken part in the run up to that round, which this coordinator has not committed:
-    /// its data directory is an older copy. Tells whether more workers say so than may lie; only then is it believed.
+    /// Records a member's claim that it has taken part up to round `last`, which this coordinator has not
+    /// committed. That means the data directory is an older copy. Returns true once more workers claim this
+    /// than may be Byzantine.
     pub(super) fn note_ahead(&mut self, worker: &str, last: u64) -> bool {
         let is_open = self.rules.secure && matches!(*self.phase, Phase::Training | Phase::Closing);
-        // An update that is in the sum is why the worker has taken part in this round.
+        // A worker whose update is in the sum has legitimately taken part in this round.
         let is_ahead = match self.open.cohort.get(worker) {
             None => false,
             Some(Member::Counted(_)) => last > self.open.round,
@@ -172,10 +175,10 @@ impl Unmasking<'_> {
         true
     }
 
-    /// Commits, without a change, a round that workers have behind them: they take part in none twice.
+    /// Voids a round that workers have already completed, because they never take part in a round twice.
     ///
     /// # Errors
-    /// If they have all rounds of the run behind them.
+    /// Fails if workers have completed all rounds of the run.
     pub(super) fn pass_over(&mut self, out: &mut Vec<Action>) -> Result<(), String> {
         if self.open.lost >= self.rules.rounds {
             let reason = format!(
@@ -185,14 +188,14 @@ impl Unmasking<'_> {
             );
             return Err(reason);
         }
-        // Who sent the update of the lost round masked differently, and through no fault of its owner.
+        // A worker that sent its update from the lost round had different masks, but is not misconfigured.
         for member in self.open.cohort.values_mut().filter(|member| **member == MISFIT) {
             *member = Member::Lost;
         }
         let voids = self.open.voids;
         let reason = "workers have taken part in it, and this data directory is an older copy that lacks it";
         self.void(reason.to_owned(), None, out);
-        // Nothing is wrong with the next one.
+        // A skipped round says nothing about the next one, so it does not count as a failure.
         self.open.voids = voids;
         Ok(())
     }
@@ -250,7 +253,7 @@ impl Unmasking<'_> {
     }
 }
 
-/// Workers that may still help to take the masks off, and how many of them it takes.
+/// Returns the workers that can still help to unmask the sum, and how many of them are needed.
 pub(super) fn awaited_helpers(closing: &Closing) -> (Vec<String>, usize) {
     let (missing, needed) = closing.missing();
     (missing.into_iter().map(|helper| name_of(closing, helper)).collect(), needed)

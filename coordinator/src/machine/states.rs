@@ -1,4 +1,4 @@
-//! States: phases of a run, members of a cohort, decisions about updates.
+//! The phases of a run, the states of cohort members, and decisions on updates.
 
 use super::types::{Action, Facts};
 use proto::{
@@ -7,71 +7,72 @@ use proto::{
 };
 use serde::{Deserialize, Serialize};
 
-/// End of a run.
+/// The way in which a run ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
     /// All rounds are committed.
     Finished,
-    /// An operator cancelled it.
+    /// An operator cancelled the run.
     Cancelled,
-    /// The run cannot go on, for this reason.
+    /// The run failed, for this reason.
     Failed(String),
-    /// The run's privacy budget is spent, in the words of the gate. The last committed model stands.
+    /// The privacy budget is spent, as this message explains. The last committed model remains valid.
     Exhausted(String),
-    /// The run is finished before its last round, for this reason.
+    /// The run stopped early, for this reason.
     Stopped(String),
 }
 
-/// Answer to an update.
+/// The coordinator's decision on an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// The update is wanted; after vetting: it counts.
+    /// Before the upload, the worker may send the update. After validation, the update is aggregated.
     Accept,
-    /// The update was counted before.
+    /// The update was already accepted.
     Duplicate,
-    /// The update does not count.
+    /// The update is rejected.
     Reject(Refusal),
 }
 
 impl Decision {
-    /// Rejects an update for a reason.
+    /// Creates a rejection.
     pub fn reject(reason: RejectReason, detail: impl Into<String>) -> Self {
         Self::Reject(Refusal::new(reason, detail))
     }
 }
 
-/// Refusal of an update.
+/// The reason why an update was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Kind of the fault, by which machines tell refusals apart.
+    /// The machine-readable category.
     pub reason: RejectReason,
-    /// Explanation for people, with the values at fault.
+    /// A human-readable explanation that includes the offending values.
     pub detail: String,
 }
 
 impl Refusal {
-    /// Creates a refusal for a reason.
+    /// Creates a rejection from its category and explanation.
     pub fn new(reason: RejectReason, detail: impl Into<String>) -> Self {
         Self { reason, detail: detail.into() }
     }
 }
 
-/// Refusal of a worker to take part.
+/// A worker's reason for declining a job.
 #[derive(Debug)]
 pub(super) struct Decline {
-    /// Kind of the obstacle.
+    /// The machine-readable category.
     pub(super) reason: DeclineReason,
-    /// Explanation for people, in the worker's words.
+    /// The worker's human-readable explanation.
     pub(super) detail: String,
 }
 
 impl Decline {
-    /// Whether the next round would change nothing: the worker's model or program is another one.
+    /// Returns whether the worker would decline the next round too, because its model or binary is
+    /// incompatible.
     pub(super) fn is_lasting(&self) -> bool {
         matches!(self.reason, DeclineReason::Model | DeclineReason::Spec)
     }
 
-    /// Publishes the refusal of a worker to take part in a round.
+    /// Returns the action that publishes this decline in the event log.
     pub(super) fn published(&self, worker: &str, round: u64) -> Action {
         Action::Publish(RunEvent::WorkerDeclined {
             round,
@@ -85,15 +86,15 @@ impl Decline {
 /// State of a cohort member in the open round.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum Member {
-    /// The worker was asked, and has not answered.
+    /// The worker has an assignment and has not answered.
     Training,
-    /// The worker was lost for too long; an update of it still counts while the round is open.
+    /// The worker has been disconnected for too long. Its update is still accepted while the round is open.
     Lost,
-    /// The worker's update is folded.
+    /// The worker's update was accepted and aggregated.
     Counted(Facts),
-    /// The worker cannot take part.
+    /// The worker declined the round.
     Declined,
-    /// The worker's update was refused.
+    /// The worker's update was rejected.
     Rejected(#[serde(with = "reason")] RejectReason),
 }
 
@@ -104,22 +105,22 @@ pub enum Phase {
     Waiting,
     /// A round is open.
     Training,
-    /// Workers help to take the masks off the sum of a secure round.
+    /// Workers are helping to unmask the sum of a secure round.
     Closing,
-    /// The disk has not confirmed a commit.
+    /// The round is being written to disk.
     Committing,
     /// Workers evaluate the committed model.
     Evaluating,
-    /// The coordinator evaluates it, and that may end the run.
+    /// The run waits for a central evaluation that could stop it early.
     Judging,
     /// An operator paused the run.
     Paused,
-    /// The run is over.
+    /// The run has ended.
     Ended(End),
 }
 
 impl Phase {
-    /// Names the phase for people.
+    /// Returns the phase name that users see.
     pub fn label(&self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -136,7 +137,7 @@ impl Phase {
     }
 }
 
-/// Serde form of a reason: its number on the wire.
+/// Serialises a `RejectReason` as its protobuf number.
 mod reason {
     use proto::v1::RejectReason;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};

@@ -1,8 +1,8 @@
-//! Slow is not stuck: who of those that are waited for moves on, and who only keeps its connection.
+//! Distinguishes slow workers from stalled ones, which stay connected but make no progress.
 //!
-//! A worker reports how far it is; a report that says something new is progress. One that is connected
-//! and said nothing new for [`super::Rules::stuck_ms`] is named in the log, once, and again at the
-//! deadline. One that is not connected is lost, which is said elsewhere.
+//! A progress report counts only if it differs from the previous one. A connected worker without progress for
+//! [`super::Rules::stuck_ms`] is logged once, and again at the deadline. Disconnected workers are reported
+//! separately.
 
 use super::Millis;
 use serde::{Deserialize, Serialize};
@@ -11,19 +11,19 @@ use std::collections::BTreeMap;
 /// Progress of a member in the open round.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Motion {
-    /// Time at which it was asked, or last said something new.
+    /// The time of the member's assignment or last progress.
     at: Millis,
-    /// Last report: phase and steps or bytes done.
+    /// The last report: the phase, and the steps or bytes completed.
     mark: Option<(i32, u64)>,
-    /// Whether the log has named it as stuck.
+    /// Whether the member was logged as stalled.
     named: bool,
 }
 
-/// Progress of the members of the open round, and the time of the next look at it.
+/// The progress of all members of the open round.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Motions {
     motions: BTreeMap<String, Motion>,
-    /// Time of the next look for members that stand still.
+    /// The time of the next stall check.
     pub(super) motion_at: Millis,
 }
 
@@ -33,17 +33,17 @@ impl Motions {
         self.motions.clear();
     }
 
-    /// Forgets a member that is not waited for any longer.
+    /// Stops tracking a member.
     pub(super) fn forget(&mut self, worker: &str) {
         self.motions.remove(worker);
     }
 
-    /// Begins a member's time, since it is asked for an update.
+    /// Starts tracking a member that has just been assigned.
     pub(super) fn begin(&mut self, worker: &str, now: Millis) {
         self.motions.insert(worker.to_owned(), Motion { at: now, mark: None, named: false });
     }
 
-    /// Takes a member's report, which is progress if it says something new.
+    /// Records a progress report. A repeat of the previous report does not count as progress.
     pub(super) fn report(&mut self, worker: &str, mark: (i32, u64), now: Millis) {
         if let Some(motion) = self.motions.get_mut(worker)
             && motion.mark != Some(mark)
@@ -52,24 +52,25 @@ impl Motions {
         }
     }
 
-    /// Tells whether a member has said nothing new for `stuck_ms`.
+    /// Returns whether a member has made no progress for `stuck_ms`.
     pub(super) fn stands_still(&self, worker: &str, now: Millis, stuck_ms: Millis) -> bool {
         self.motions.get(worker).is_some_and(|motion| now.saturating_sub(motion.at) >= stuck_ms)
     }
 
-    /// Tells whether the log has named a member since it last moved.
+    /// Returns whether a member was logged as stalled since its last progress.
     pub(super) fn is_named(&self, worker: &str) -> bool {
         self.motions.get(worker).is_some_and(|motion| motion.named)
     }
 
-    /// Marks a member as named in the log; gives the seconds that it has stood still, or `None` if it was named.
+    /// Marks a member as logged. Returns the seconds since its last progress, or `None` if it was already
+    /// marked.
     pub(super) fn name(&mut self, worker: &str, now: Millis) -> Option<u64> {
         let motion = self.motions.get_mut(worker).filter(|motion| !motion.named)?;
         motion.named = true;
         Some((now - motion.at) / 1_000)
     }
 
-    /// Gives the time at which the next member may have come to a standstill.
+    /// Returns the earliest time at which another member could count as stalled.
     pub(super) fn next_look(&self, now: Millis, stuck_ms: Millis) -> Millis {
         let due = self.motions.values().map(|motion| motion.at + stuck_ms);
         due.filter(|due| *due > now).min().unwrap_or(now + stuck_ms)

@@ -1,10 +1,11 @@
-//! Updates that a relay has added up: all of a sum counts, or nothing of it, since nothing can be taken out again.
+//! Decides on a relay's sum of updates. A sum cannot be split, so it is accepted or rejected as a whole.
 
 use super::{Decision, Refusal};
 use proto::v1::RejectReason;
 use std::collections::BTreeSet;
 
-/// Answers a relay that offers the sum of these workers' updates; `offer` answers for one of them.
+/// Decides whether a relay may upload the sum of these workers' updates. `offer` gives the decision for one
+/// worker.
 pub(super) fn offer_sum<'a>(
     workers: impl IntoIterator<Item = &'a str>,
     offer: impl Fn(&str) -> Decision,

@@ -1,5 +1,5 @@
-//! Tasks of a run without rounds: who is asked next, when the buffer is committed, and what is said when nobody
-//! can be asked.
+//! Task scheduling in an asynchronous run: assigns idle workers, decides when to commit the buffer, and
+//! reports when no worker is available.
 
 use super::{
     Action, Buffered, Facts, Kept, Member, Millis, Phase, Refusal, Rules, Token,
@@ -15,21 +15,21 @@ use proto::{
 };
 use std::collections::BTreeSet;
 
-/// Step that the whole run takes after its tasks have changed.
+/// The step that the machine takes after the tasks have changed.
 #[must_use]
 #[derive(Debug)]
 pub(super) enum Next {
-    /// Nothing until the next event.
+    /// Wait for the next event.
     Wait,
     /// Commit the buffer.
     Commit,
     /// Open the next version, or end the run.
     Advance,
-    /// End the run for this reason.
+    /// Fail the run for this reason.
     Fail(String),
 }
 
-/// Handler of the tasks and the buffer, with the parts of the machine that they change.
+/// A view of the tasks, the buffer and the other parts of the state machine that scheduling changes.
 pub(super) struct Tasks<'a> {
     pub(super) rules: &'a Rules,
     /// Time of the event that is being handled.
@@ -42,7 +42,7 @@ pub(super) struct Tasks<'a> {
 }
 
 impl Tasks<'_> {
-    /// Opens the first version, or goes on after a pause.
+    /// Opens the first version, or continues after a pause.
     pub(super) fn open(&mut self) -> Next {
         *self.phase = Phase::Training;
         self.open.opened_at = self.now;
@@ -51,7 +51,7 @@ impl Tasks<'_> {
         self.announce()
     }
 
-    /// Goes on after a restart: everybody keeps its task, with a new deadline.
+    /// Continues after a restart. Every worker keeps its task and gets a new deadline.
     pub(super) fn resume(&mut self) -> Next {
         self.out.push(Action::Publish(RunEvent::Resumed { round: self.open.round }));
         *self.phase = Phase::Training;
@@ -63,17 +63,17 @@ impl Tasks<'_> {
         self.fill(false)
     }
 
-    /// Opens the next version: whoever is free is asked for it.
+    /// Opens the next version and assigns it to the idle workers.
     pub(super) fn open_next(&mut self) -> Next {
         *self.phase = Phase::Training;
-        // The look that was due stays due, under the new version's name.
+        // Reschedule the pending stall check with the new version's token.
         let due = self.open.motions.motion_at;
         let look = if due > self.now { due } else { self.now + self.rules.stuck_ms };
         self.open.arm_motion(look, self.out);
         self.announce()
     }
 
-    /// Asks whoever is free, and publishes before that who it is.
+    /// Assigns the idle workers, and publishes their names ahead of the assignments.
     fn announce(&mut self) -> Next {
         let before: BTreeSet<String> = self.open.cohort.keys().cloned().collect();
         let at = self.out.len();
@@ -88,7 +88,7 @@ impl Tasks<'_> {
         next
     }
 
-    /// Arms the deadline of a worker's task.
+    /// Sets the deadline of a worker's task.
     fn arm(&mut self, worker: &str) {
         let at = self.now + self.rules.deadline_ms;
         let version = self.state.task_of(worker, self.open).round;
@@ -96,7 +96,7 @@ impl Tasks<'_> {
         self.out.push(Action::Arm { token: Token::Task { worker: worker.to_owned(), version }, at });
     }
 
-    /// Puts an accepted update, whose values are durable, into the buffer.
+    /// Adds an accepted update, whose values are already on disk, to the buffer.
     pub(super) fn store(&mut self, worker: &str, version: u64, facts: Facts, kept: Kept) -> Next {
         self.state.end_task(worker, self.open);
         self.roster.forgive(worker);
@@ -125,7 +125,7 @@ impl Tasks<'_> {
         self.fill(true)
     }
 
-    /// Gives up a task whose time is over.
+    /// Abandons a task that has passed its deadline.
     pub(super) fn expire(&mut self, worker: &str, version: u64) -> Next {
         let is_due = self.state.deadlines.get(worker).is_some_and(|due| self.now >= *due);
         if !is_due || !self.state.has_task(worker, version) || !self.open.is_awaited(worker) {
@@ -148,7 +148,7 @@ impl Tasks<'_> {
         self.state.end_task(worker, self.open);
     }
 
-    /// Empties the buffer, since the disk has its version.
+    /// Empties the buffer once its version is committed.
     pub(super) fn confirm(&mut self, digest: Digest) -> Next {
         let participants = std::mem::take(&mut self.state.async_state.buffer).len();
         let round = self.open.round;
@@ -163,7 +163,7 @@ impl Tasks<'_> {
         self.open.rejected = 0;
         self.open.opened_at = self.now;
         self.open.retain_unanswered();
-        // Timers of the version are void.
+        // This invalidates the old version's deadline timers.
         self.open.deadline_at = self.now;
         if self.open.round < self.rules.rounds {
             self.give_up_stale();
@@ -171,7 +171,7 @@ impl Tasks<'_> {
         Next::Advance
     }
 
-    /// Ends the tasks whose updates would be refused for their age, whenever they came.
+    /// Ends the tasks whose updates would now be rejected as too stale.
     fn give_up_stale(&mut self) {
         let round = self.open.round;
         let most = self.state.rules.max_staleness();
@@ -184,8 +184,8 @@ impl Tasks<'_> {
         }
     }
 
-    /// Asks for the buffer's commit if it is full; asks whoever is free otherwise, and says what is missing if
-    /// nobody is. `changed`: durable facts changed that nobody may hear of before the disk has them.
+    /// Requests a commit if the buffer is full. Otherwise assigns idle workers, or reports what is missing.
+    /// `changed` means that state has changed which must be persisted before any worker is notified.
     pub(super) fn fill(&mut self, changed: bool) -> Next {
         if *self.phase != Phase::Training {
             return Next::Wait;
@@ -213,9 +213,10 @@ impl Tasks<'_> {
         Next::Wait
     }
 
-    /// Connected workers that may be asked for this version; beside them, those that were late.
+    /// Returns the connected workers that can be assigned this version, split into punctual and previously
+    /// late ones.
     fn free(&self) -> (Vec<String>, Vec<String>) {
-        // Those whose model is another one are asked for a version if nobody else is there.
+        // Workers with an incompatible model are assigned only if no other worker is available.
         let is_able = |worker: &String| !self.roster.is_quarantined(worker) && self.roster.is_able(worker);
         let any_is_able = self.roster.connected().any(is_able);
         let free = self.roster.connected().filter(|worker| self.may_train(worker));
@@ -229,7 +230,8 @@ impl Tasks<'_> {
             && self.roster.committed.get(worker) != Some(&self.open.round)
     }
 
-    /// Tells whether an update is to be expected: from a task, or from a worker that was lost a moment ago.
+    /// Returns whether another update can be expected, from a running task or from a worker that may
+    /// reconnect.
     fn anybody_to_come(&self) -> bool {
         let is_late = |worker: &String| self.state.late.contains(worker);
         let trains = |(worker, member): (&String, &Member)| *member == Member::Training && !is_late(worker);
@@ -237,7 +239,7 @@ impl Tasks<'_> {
             || self.roster.lost().any(|worker| self.may_train(worker) && !is_late(worker))
     }
 
-    /// Gives the newest version to those that were chosen, durably before anybody hears of it.
+    /// Assigns the newest version to the chosen workers, and persists that before notifying them.
     fn begin(&mut self, chosen: &[String], changed: bool) {
         let round = self.open.round;
         self.roster.members.extend(chosen.iter().cloned());
@@ -257,7 +259,7 @@ impl Tasks<'_> {
         }
     }
 
-    /// Tells those whose updates are durable that they are.
+    /// Acknowledges the updates that are now durable.
     fn tell(&mut self) {
         for (worker, round) in std::mem::take(&mut self.state.untold) {
             if self.roster.is_connected(&worker) {
@@ -266,20 +268,20 @@ impl Tasks<'_> {
         }
     }
 
-    /// Waits, since nobody trains: for the time after which those that refused are asked once more, or for somebody
-    /// to come.
+    /// Handles the case that no worker is training: schedules a retry for those that declined, or waits for
+    /// new workers.
     fn idle(&mut self) {
         if self.open.any_has_refused() && self.now >= self.open.deadline_at {
             self.open.attempt += 1;
             return self.open.arm_deadline(self.now + self.rules.deadline_ms, self.out);
         }
         let eligible = self.roster.available().count();
-        // Whoever is there has trained this version already.
+        // All connected workers have already trained this version.
         let missing = self.rules.min_updates.saturating_sub(self.state.async_state.buffer.len()).max(1);
         self.roster.say_waiting(eligible, eligible + missing, self.out);
     }
 
-    /// Asks those that refused once more, if nobody else trains.
+    /// Assigns the workers that declined again, unless another worker is training.
     pub(super) fn ask_refused(&mut self) -> Next {
         if self.open.training() > 0 || !self.open.any_has_refused() {
             return Next::Wait;

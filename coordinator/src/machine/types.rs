@@ -1,4 +1,4 @@
-//! The machine's vocabulary: what happens, what must be done, and the words in between.
+//! The inputs and outputs of the state machine: events, actions, timers and the data that they carry.
 
 use algorithms::evaluation::Selection;
 use masks::{Masks, Signature};
@@ -22,88 +22,89 @@ use crate::private::Secret;
 /// Milliseconds on the driver's clock.
 pub type Millis = u64;
 
-/// Facts from which a machine starts: nothing for a new run, the stored ones for an old run.
+/// The state from which a machine starts. The default is a new run.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Restored {
-    /// Rounds committed.
+    /// The number of committed rounds.
     pub round: u64,
     /// The round that was open.
     pub opening: Option<Opening>,
-    /// Workers that ever were in a draw.
+    /// Every worker that has ever been a candidate for a cohort.
     pub members: BTreeSet<String>,
     /// Number of members when the last round was committed.
     pub population_before: usize,
-    /// The last committed round that counted each worker.
+    /// For each worker, the last committed round that included its update.
     pub committed: BTreeMap<String, u64>,
-    /// Rounds that counted each worker, in a run with a cap on them.
+    /// For each worker, the number of rounds that included its update. Stored only if participation is
+    /// limited.
     pub participations: BTreeMap<String, u64>,
-    /// Profiles of workers, if the sampler looks at them.
+    /// Worker profiles, if the sampler uses them.
     pub profiles: BTreeMap<String, Profile>,
     /// Whether an operator paused the run.
     pub paused: bool,
-    /// Whether a worker has yet to tell what is trained.
+    /// Whether a worker must still provide the initial model.
     pub needs_model: bool,
-    /// Whether workers have yet to tell what their data look like.
+    /// Whether the data schema must still be negotiated.
     pub needs_schema: bool,
-    /// Tasks and buffer of a run without rounds.
+    /// The tasks and buffer of an asynchronous run.
     pub async_state: AsyncState,
-    /// Results of the evaluated rounds.
+    /// The best-round selection, based on the rounds evaluated so far.
     pub selection: Selection,
-    /// Workers that the first round waits for, as long as a round may take.
+    /// Workers that the first round waits for, for at most one round deadline.
     pub awaited: BTreeSet<String>,
-    /// The secure round that was being summed up when the run ended.
+    /// The secure round that was being unmasked when the run ended.
     pub spent: Option<u64>,
-    /// Members whose keys for masks are not known, as after the end of a run that goes on.
+    /// Members whose masking keys are unknown, for example because an ended run was resumed.
     pub keyless: BTreeSet<String>,
 }
 
-/// The durable fact that a round is open for a cohort.
+/// The persisted state of an open round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opening {
     /// Number of the round.
     pub round: u64,
-    /// Names of those that take part, each as often as it was drawn.
+    /// The names of the cohort's members. A worker that was sampled several times is repeated.
     pub cohort: Vec<String>,
-    /// Secret from which noise and a secret draw come; forgotten when the round is committed.
+    /// The secret that seeds the round's noise and cohort sampling. It is erased when the round is committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
 }
 
-/// The scalars of a vetted update.
+/// The metadata of a validated update.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
-    /// Training examples.
+    /// Number of training examples.
     pub examples: u64,
     /// Mean training loss.
     pub train_loss: Option<f64>,
-    /// Seconds of training.
+    /// Training time in seconds.
     pub seconds: f64,
 }
 
-/// An update that the driver has made durable, for a run without rounds.
+/// A reference to an update that the driver has stored for an asynchronous run.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Kept {
-    /// Digest of its values, end to end.
+    /// The digest of the update's concatenated vectors.
     pub digest: Digest,
-    /// Local steps taken.
+    /// Number of local steps.
     pub steps: u32,
-    /// Learning rate used.
+    /// The learning rate of the local steps.
     pub lr: f32,
 }
 
-/// Event in a run.
+/// An input to the state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// The driver is ready. The first event.
+    /// The driver is ready. This must be the first event.
     Start,
-    /// Everybody has joined who was there at the start: comes after [`super::Machine::gather`].
+    /// The driver has reported all workers that were already connected. Follows [`super::Machine::gather`].
     Gathered,
     /// The driver starts or stops waiting for site owners to approve the run. No round opens while it waits.
     AwaitApprovals {
-        /// Whether it waits.
+        /// Whether the driver is waiting.
         on: bool,
     },
-    /// A worker no longer accepts the run. Unlike a lost worker, it is not waited for.
+    /// A worker has withdrawn its approval of the run. Unlike a disconnected worker, it is not waited for.
     Withdrawn {
         /// Name of the worker.
         worker: String,
@@ -113,74 +114,75 @@ pub enum Event {
         /// Name of the worker.
         worker: String,
     },
-    /// The connection of a worker is lost.
+    /// A worker has disconnected.
     Left {
         /// Name of the worker.
         worker: String,
     },
-    /// A vetted update is ready to be folded.
+    /// A validated update has arrived.
     Update {
         /// Name of the worker.
         worker: String,
         /// Number of the round.
         round: u64,
-        /// Scalars of the update.
+        /// The update's metadata.
         facts: Facts,
     },
-    /// The sum of vetted updates of several workers is ready to be added.
+    /// A relay's sum of validated updates has arrived.
     Summed {
         /// Number of the round.
         round: u64,
-        /// Each update in it.
+        /// The updates in the sum.
         updates: Vec<Counted>,
     },
-    /// A vetted update of a run without rounds is durable. Comes only while [`super::Machine::holds_back`] is false.
+    /// A validated update of an asynchronous run is on disk. Sent only while [`super::Machine::holds_back`]
+    /// is false.
     Stored {
         /// Name of the worker.
         worker: String,
-        /// The version that it was trained on.
+        /// The model version that the update was trained on.
         round: u64,
-        /// Scalars of the update.
+        /// The update's metadata.
         facts: Facts,
-        /// Digest and scalars by which it is committed.
+        /// The reference to the stored values.
         kept: Kept,
     },
-    /// An update failed vetting.
+    /// An update failed validation.
     Rejected {
         /// Name of the worker.
         worker: String,
         /// Number of the round.
         round: u64,
-        /// Kind of the fault.
+        /// The category of the rejection.
         reason: RejectReason,
-        /// Explanation for people.
+        /// A human-readable explanation.
         detail: String,
     },
-    /// A worker cannot take part.
+    /// A worker has declined a round.
     Declined {
         /// Name of the worker.
         worker: String,
         /// Number of the round.
         round: u64,
-        /// Kind of the obstacle.
+        /// The category of the worker's problem.
         reason: DeclineReason,
-        /// Explanation for people.
+        /// A human-readable explanation.
         detail: String,
     },
-    /// A worker says how far it is.
+    /// A worker reports its progress.
     Progress {
         /// Name of the worker.
         worker: String,
         /// Number of the round.
         round: u64,
-        /// Phase of its work, and steps or bytes done: a new value is progress.
+        /// The job's phase, and the steps or bytes completed. A changed value counts as progress.
         mark: (i32, u64),
     },
-    /// A worker tells what its data look like.
+    /// A worker describes its data for schema negotiation.
     Described {
         /// Name of the worker.
         worker: String,
-        /// Description of its data, as it came.
+        /// The description, unparsed.
         text: String,
     },
     /// A worker evaluated the committed model.
@@ -192,19 +194,19 @@ pub enum Event {
         /// Scores and metrics of the worker.
         report: Evaluated,
     },
-    /// The line of a committed round is complete. Rounds come in their order, each once.
+    /// The metrics of a committed round are complete. Sent once per round, in order.
     Judged {
         /// Number of the round.
         round: u64,
-        /// Value of the run's criterion; `None`: the round was not evaluated.
+        /// The value of the selection metric, or `None` if the round was not evaluated.
         value: Option<f64>,
     },
-    /// The set of a secure round's updates is durable, and was lent to the machine.
+    /// The set of a secure round's updates is durable and has been given to the machine.
     Sealed {
         /// Number of the round.
         round: u64,
     },
-    /// A worker was asked to help to take masks off, and has answered.
+    /// A helper has answered an unmasking request.
     Answered {
         /// Name of the worker.
         worker: String,
@@ -213,63 +215,65 @@ pub enum Event {
         /// Vote, shares or objection.
         answer: Answer,
     },
-    /// A worker takes no part with the members of a secure round until its owner has settled something.
+    /// A worker objects to a secure round's masking group, and declines until its site owner resolves the
+    /// problem.
     Objects {
         /// Name of the worker.
         worker: String,
         /// Number of the round.
         round: u64,
-        /// Explanation for people.
+        /// A human-readable explanation.
         detail: String,
     },
-    /// A worker declines a step of a secure round, since it has taken part in a later one, or in another one of that
-    /// number.
+    /// A worker declines a step of a secure round, because it has taken part in a later round or in another
+    /// round with the same number.
     Ahead {
         /// Name of the worker.
         worker: String,
-        /// The last round in which it has taken part.
+        /// The last round in which the worker has taken part.
         last: u64,
     },
-    /// The masks of a secure round are off.
+    /// The sum of a secure round has been unmasked.
     Unmasked {
         /// Number of the round.
         round: u64,
-        /// Why what is left is no sum of updates.
+        /// Why the result is not a valid sum of updates, if it is not.
         fault: Option<String>,
     },
-    /// The updates of a secure round leave a member with too few neighbours to hide among: more are needed.
+    /// A secure round needs more updates, because a member has too few neighbours in the set to hide its
+    /// update.
     Short {
         /// Number of the round.
         round: u64,
     },
-    /// The updates of a secure round cannot be summed up.
+    /// The updates of a secure round cannot be unmasked.
     Spoilt {
         /// Number of the round.
         round: u64,
-        /// Explanation for people.
+        /// A human-readable explanation.
         reason: String,
-        /// The worker whose fault it is, if one is known.
+        /// The worker that caused the problem, if known.
         worker: Option<String>,
     },
-    /// An armed timer went off.
+    /// A timer has expired.
     Timer(Token),
-    /// The disk confirmed a commit.
+    /// A commit is durable.
     Committed {
         /// Number of the round.
         round: u64,
         /// Digest of the new model.
         digest: Digest,
     },
-    /// The run cannot go on.
+    /// The run cannot continue.
     Failed {
-        /// Explanation for people.
+        /// A human-readable explanation.
         reason: String,
     },
-    /// The privacy budget has no room for a round: the run ends before it.
+    /// A round would exceed the privacy budget, so the run ends before it.
     Spent {
-        /// The first round that does not fit.
+        /// The first round that exceeds the budget.
         round: u64,
-        /// Explanation by the gate.
+        /// The explanation from the budget check.
         reason: String,
     },
     /// An operator's command.
@@ -283,83 +287,84 @@ pub enum Event {
     },
 }
 
-/// Command of an operator.
+/// An operator's command to a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Command {
-    /// Stop after what is durable; the open round is given up.
+    /// Pause after the last committed round, and abandon the open round.
     Pause,
-    /// Go on.
+    /// Resume a paused run.
     Resume,
-    /// End for good.
+    /// End the run permanently.
     Cancel,
 }
 
-/// Name of a timer; one that is out of date is ignored.
+/// The identity of a timer. The machine ignores timers that are out of date.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Token {
     /// A round's deadline.
     Deadline {
         /// Number of the round.
         round: u64,
-        /// Number of times that the round had been asked once more.
+        /// The number of the attempt within the round.
         attempt: u32,
     },
-    /// A worker's deadline, in a run without rounds.
+    /// The deadline of a worker's task in an asynchronous run.
     Task {
         /// Name of the worker.
         worker: String,
-        /// The version that it trains.
+        /// The model version that the worker trains on.
         version: u64,
     },
-    /// Time to look who stands still.
+    /// The next check for stalled workers.
     Motion {
         /// Number of the round.
         round: u64,
     },
-    /// Helpers had time to take the masks of a secure round off.
+    /// The timeout for helpers to unmask a secure round.
     Closing {
         /// Number of the round.
         round: u64,
     },
-    /// Owners had time to settle what their workers object to in a secure round.
+    /// The next retry for workers that object to a masking group.
     Objections {
         /// Number of the round.
         round: u64,
     },
-    /// Workers had time to introduce themselves to the others of a secure run. For the driver: the machine ignores it.
+    /// The timeout for the key exchange of a secure run. The driver handles it, and the machine ignores it.
     Introductions,
-    /// The time to answer an offer of the run may be over. For the driver: the machine ignores it.
+    /// The timeout for site owners to approve the run. The driver handles it, and the machine ignores it.
     Approvals,
-    /// A lost worker is not waited for any longer.
+    /// The timeout for a disconnected worker to return.
     Rejoin {
         /// Name of the worker.
         worker: String,
-        /// Time at which it was lost.
+        /// The time at which the worker disconnected.
         since: Millis,
     },
-    /// Federated evaluation has waited long enough.
+    /// The timeout of a federated evaluation.
     Evaluation {
         /// Number of the committed round.
         round: u64,
     },
-    /// Workers have had time to tell what their data look like.
+    /// The timeout for workers to describe their data.
     Census {
-        /// Time at which the timer was armed.
+        /// The time at which the timer was set.
         since: Millis,
     },
-    /// The worker that was asked for the model has had the time of a round.
+    /// The timeout for a worker to provide the initial model. It equals the round deadline.
     Model {
         /// Name of the worker.
         worker: String,
-        /// Time at which it was asked.
+        /// The time at which the worker was asked.
         since: Millis,
     },
-    /// The workers that the first round waits for have had the time of a round.
+    /// The timeout for the workers that the first round waits for. It equals the round deadline.
     Awaited,
 }
 
 impl Token {
-    /// Tells whether the timer is void once that round is committed: a driver need not keep it until it is due.
+    /// Returns whether the timer is obsolete once round `committed` is committed, so that the driver may drop
+    /// it early.
     pub fn is_over(&self, committed: u64) -> bool {
         match self {
             Self::Deadline { round, .. }
@@ -378,10 +383,10 @@ impl Token {
     }
 }
 
-/// Task of the driver.
+/// An output of the state machine, which the driver must perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Make the machine's durable facts durable, before anything that follows.
+    /// Persist the machine's state before performing any later action.
     Persist,
     /// Send the assignment of the open round.
     Assign {
@@ -389,17 +394,17 @@ pub enum Action {
         worker: String,
         /// Number of the round.
         round: u64,
-        /// The last committed round that counted this worker.
+        /// The last committed round that included this worker's update.
         committed: Option<u64>,
         /// Time until the deadline.
         remaining_ms: Millis,
     },
-    /// Ask for the model that the run begins with, or what the data look like of which it is made.
+    /// Ask a worker for the initial model, or for the description of its data from which the model is built.
     AskModel {
         /// Name of the worker.
         worker: String,
     },
-    /// Make the schema of the run, and its model, from what workers have told of their data.
+    /// Build the run's schema and model from the workers' data descriptions.
     Agree {
         /// Descriptions, by worker.
         told: BTreeMap<String, String>,
@@ -410,26 +415,27 @@ pub enum Action {
         worker: String,
         /// Number of the round.
         round: u64,
-        /// Reason that the worker is told.
+        /// The reason that is sent to the worker.
         reason: AbandonReason,
     },
-    /// Answer an update. `Accept`: fold it first.
+    /// Reply to an upload. For `Accept`, aggregate the update first.
     Verdict {
         /// Name of the worker.
         worker: String,
-        /// Answer to the update.
+        /// The decision on the update.
         decision: Decision,
     },
-    /// Call back.
+    /// Set a timer, and send `Event::Timer` when it expires.
     Arm {
-        /// Name of the timer.
+        /// The timer's identity.
         token: Token,
-        /// Time at which it goes off.
+        /// The time at which the timer expires.
         at: Millis,
     },
-    /// Forget what was folded and received for the open round.
+    /// Discard the uploads and partial aggregate of the open round.
     DropUploads,
-    /// Make the set of masked updates durable, with their sum, and lend it; then [`Event::Sealed`] or [`Event::Spoilt`].
+    /// Persist the set of masked updates and their sum, and give the set to the machine. Then send
+    /// [`Event::Sealed`] or [`Event::Spoilt`].
     Seal {
         /// Number of the round.
         round: u64,
@@ -443,29 +449,29 @@ pub enum Action {
     AskShares {
         /// Name of the worker.
         worker: String,
-        /// Number of the worker among the helpers.
+        /// The worker's index among the helpers.
         helper: usize,
         /// Votes for the set, by helper.
         votes: BTreeMap<usize, Signature>,
     },
-    /// Apply masks to the sum; then [`Event::Unmasked`].
+    /// Remove the masks from the sum, and then send [`Event::Unmasked`].
     Unmask {
         /// Number of the round.
         round: u64,
-        /// Masks that lie on the sum, to be taken off.
+        /// The masks that remain on the sum.
         masks: Masks,
     },
-    /// Apply the aggregate and make the round durable; then [`Event::Committed`].
+    /// Apply the aggregate and persist the round, and then send [`Event::Committed`].
     Commit {
         /// Number of the round.
         round: u64,
-        /// Counted updates.
+        /// The accepted updates.
         counted: Vec<Counted>,
-        /// Number of workers that ever were in a draw, with this round's newcomers.
+        /// The number of workers that have ever been candidates for a cohort, including this round.
         population: usize,
-        /// Number of workers that were in a draw before this round.
+        /// The number of workers that had been candidates before this round.
         population_before: usize,
-        /// Updates rejected in this round.
+        /// The number of updates rejected in this round.
         rejected: usize,
         /// Time at which the round was opened.
         opened_at: Millis,
@@ -476,7 +482,7 @@ pub enum Action {
         worker: String,
         /// Number of the round.
         round: u64,
-        /// Whether its update was counted.
+        /// Whether the round included the worker's update.
         included: bool,
     },
     /// Ask a worker to evaluate the committed model.
@@ -493,22 +499,22 @@ pub enum Action {
         /// Result of the evaluation.
         found: Box<Findings>,
     },
-    /// Put a worker into quarantine, fleet-wide.
+    /// Quarantine a worker in all runs.
     Quarantine {
         /// Name of the worker.
         worker: String,
     },
     /// Write to the event log.
     Publish(RunEvent),
-    /// The run is over.
+    /// End the run.
     End(End),
 }
 
-/// One counted update.
+/// An update that the state machine has accepted into a round.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Counted {
     /// Name of the worker that trained it.
     pub worker: String,
-    /// Scalars of the update.
+    /// The update's metadata.
     pub facts: Facts,
 }

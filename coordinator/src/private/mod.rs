@@ -1,10 +1,11 @@
-//! Private runs, as functions that the coordinator and the simulator share:
-//! clipped updates are checked and summed on an integer grid ([`Sum`]), get exact noise and are divided by
-//! a number that was fixed before the run ([`PrivateAggregator::release`]), and every release is paid for in the
-//! ledger of the data set before anybody sees it (`store::ledger`).
+//! Differential privacy, shared by the coordinator and the simulator.
 //!
-//! Trust: clients trust the coordinator and whoever operates it. Against all who see models, or read the event
-//! log and the metrics, the guarantee holds; so these do not tell who took part ([`redact`]).
+//! Clipped updates are validated and summed on an integer grid ([`Sum`]). The sum gets exactly sampled noise
+//! and is divided by a number fixed before the run ([`PrivateAggregator::release`]). Every release is charged
+//! to the dataset's ledger before it becomes visible (`store::ledger`).
+//!
+//! Threat model: clients trust the coordinator and its operator. The guarantee holds against anyone who sees
+//! the models, the event log or the metrics, so these must not reveal who took part ([`redact`]).
 
 mod admission;
 mod aggregator;

@@ -1,9 +1,10 @@
-//! The event log of a run whose cohort is drawn in secret: amplification by sampling holds against
-//! readers who do not know who was drawn, so the log must not tell.
+//! Redacts the event log of a run with a secret cohort. Privacy amplification by sampling holds only if
+//! readers do not learn who was sampled.
 
 use proto::event::{Metrics, RunEvent};
 
-/// Takes out of an event what would tell who took part; `None` if the log must not have it.
+/// Removes everything from an event that reveals who took part. Returns `None` if the whole event must be
+/// withheld.
 pub fn redact(event: RunEvent) -> Option<RunEvent> {
     match event {
         RunEvent::RoundOpened { round, deadline_s, .. } => {
@@ -12,7 +13,7 @@ pub fn redact(event: RunEvent) -> Option<RunEvent> {
         RunEvent::RoundCommitted { round, model_digest, .. } => {
             Some(RunEvent::RoundCommitted { round, participants: 0, model_digest })
         }
-        // That an update is refused is no secret of the one who sent it, but when it was asked is.
+        // Even a rejection is withheld, because it reveals the round for which the worker was sampled.
         RunEvent::UpdateApplied { .. }
         | RunEvent::UpdateBuffered { .. }
         | RunEvent::UpdateRejected { .. }
@@ -26,7 +27,7 @@ pub fn redact(event: RunEvent) -> Option<RunEvent> {
     }
 }
 
-/// Takes out of a round's metrics what tells how many took part.
+/// Removes everything from a round's metrics that reveals how many workers took part.
 pub fn redact_metrics(metrics: &mut Metrics) {
     (metrics.participants, metrics.rejected) = (0, 0);
     (metrics.bytes_down, metrics.bytes_up) = (0, 0);

@@ -1,12 +1,13 @@
-//! The secret of a round: 256 bits from the operating system, from which its noise and its secret draw
-//! derive. Kept with the opening of the round, so that whoever tries again draws the same, and forgotten
-//! when the round is committed: who reads the disk later cannot take the noise away.
+//! A round's secret: 256 random bits from the operating system that seed its noise and cohort sampling.
+//!
+//! The secret is persisted when the round opens, so that a retry gets the same values. It is erased when the
+//! round is committed, so that a later reader of the disk cannot subtract the noise.
 
 use privacy::sampler::{Key, ReleaseKey};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The operating system gives no secret bits.
+/// The operating system could not provide random bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the operating system gives no randomness: {0}")]
 pub struct RandomnessError(getrandom::Error);
@@ -15,7 +16,7 @@ pub struct RandomnessError(getrandom::Error);
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret([u8; 32]);
 
-// Must not end in a log.
+// The secret must never appear in a log.
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
@@ -23,23 +24,23 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Wraps bits of a driver that has its own source, such as a simulation.
+    /// Wraps bits from another source of randomness, such as a simulation's.
     pub fn new(bits: [u8; 32]) -> Self {
         Self(bits)
     }
 
-    /// Draws bits from the operating system.
+    /// Generates a secret with the operating system's random number generator.
     ///
     /// # Errors
-    /// If it gives none.
+    /// Fails if the generator is unavailable.
     pub fn draw() -> Result<Self, RandomnessError> {
         let mut bits = [0; 32];
         getrandom::fill(&mut bits).map_err(RandomnessError)?;
         Ok(Self(bits))
     }
 
-    /// Draws each worker independently with probability `rate`, rounded down by less than 2⁻⁶³. A worker that is
-    /// missing from the list does not change the coins of the others.
+    /// Samples each worker independently with probability `rate`, rounded down by less than 2⁻⁶³. Leaving a
+    /// worker out of the list does not affect the others.
     pub fn cohort<'a>(&self, workers: &[&'a str], rate: f64) -> Vec<&'a str> {
         let below = (rate * 2.0_f64.powi(64)) as u128;
         let joins = |worker: &&&str| u128::from(self.coin(worker)) < below;
@@ -53,14 +54,14 @@ impl Secret {
         u64::from_le_bytes(bytes)
     }
 
-    /// The key of the noise on a sum. The same sum gets the same noise in a retry; a sum that differs (an
-    /// update more or less after a restart) never meets noise that was used before.
+    /// Returns the key for a sum's noise. A retry with the same sum gets the same noise. A different sum,
+    /// such as one with another update after a restart, gets independent noise.
     pub fn noise(&self, round: u64, sum: &[i64]) -> ReleaseKey {
         let digest = blake3::Hasher::new().update_rayon(bytemuck::cast_slice(sum)).finalize();
         Key::new(*self.derive("noise", digest.as_bytes()).as_bytes()).release(round)
     }
 
-    /// A key for noise that is correlated over rounds.
+    /// Returns the key for noise that is correlated across rounds.
     pub fn stream(&self) -> Key {
         Key::new(*self.derive("stream", &[]).as_bytes())
     }
@@ -89,7 +90,7 @@ mod tests {
         let again: BTreeSet<&str> = other.cohort(&workers, 0.1).into_iter().collect();
         let both = drawn.iter().filter(|worker| again.contains(**worker)).count();
         assert!(both.abs_diff(200) < 75, "{both}");
-        // Absence changes nothing for the others.
+        // Removing workers does not affect whether the others are sampled.
         assert_eq!(
             one.cohort(&workers[..100], 0.1),
             drawn.iter().filter(|w| workers[..100].contains(w)).copied().collect::<Vec<_>>()

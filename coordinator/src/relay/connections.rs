@@ -1,5 +1,5 @@
-//! Connections to the coordinator: some for sessions, many on each, and one for vectors, so that a full window never
-//! delays a heartbeat.
+//! A relay's connections to its coordinator. Sessions are multiplexed over some connections, and vectors use
+//! a separate one, so that a full flow-control window never delays a heartbeat.
 
 use super::{Upstream, lock};
 use proto::{
@@ -11,16 +11,17 @@ use proto::{
 use std::sync::{Arc, Mutex};
 use tonic::{Response, Status, Streaming};
 
-/// Sessions on one connection: some streams are left for those that end while others begin.
+/// The maximum number of sessions per connection. A few streams stay free for sessions that are still
+/// closing.
 const SEATS: usize = STREAMS_PER_CONNECTION as usize - 4;
-/// Workers behind one relay: the coordinator takes so many connections of one identity, of which one is for vectors and
-/// one may be left of a restart.
+/// The maximum number of workers behind one relay. Of the connections that the coordinator allows per
+/// identity, one carries vectors and one may be left over from a restart.
 pub(crate) const WORKERS_MAX: usize = SEATS * (CONNECTIONS_PER_IDENTITY - 2);
 
-/// A place for a session on a connection, given back when it is dropped.
+/// A session's slot on a connection, released on drop.
 pub(super) type Seat = Arc<()>;
 
-/// Open connections.
+/// The pool of connections to the coordinator.
 pub(super) struct Connections {
     upstream: Upstream,
     sessions: Mutex<Vec<(PacedChannel, Seat)>>,
@@ -34,7 +35,7 @@ fn client(channel: PacedChannel) -> FleetClient<PacedChannel> {
 }
 
 impl Connections {
-    /// Connections that are opened when they are needed, and again when they are lost.
+    /// Creates a pool that connects lazily and reconnects after a failure.
     pub(super) fn new(upstream: Upstream) -> Self {
         let wide = upstream.endpoint.clone();
         let wide = wide
@@ -45,12 +46,12 @@ impl Connections {
         Self { upstream, sessions: Mutex::default(), vectors: vectors.into() }
     }
 
-    /// A client for vectors.
+    /// Returns a client for uploads and downloads.
     pub(super) fn vectors(&self) -> FleetClient<PacedChannel> {
         client(self.vectors.clone())
     }
 
-    /// The coordinator's health, each time that it changes.
+    /// Subscribes to the coordinator's health status.
     pub(super) async fn watch_health(&self) -> Result<Streaming<HealthCheckResponse>, Status> {
         HealthClient::new(self.vectors.clone())
             .watch(HealthCheckRequest::default())
@@ -58,7 +59,7 @@ impl Connections {
             .map(Response::into_inner)
     }
 
-    /// A client for a session, and its place.
+    /// Returns a client for a new session, and the session's slot.
     pub(super) fn session(&self) -> (FleetClient<PacedChannel>, Seat) {
         let mut sessions = lock(&self.sessions);
         if let Some((channel, seats)) = sessions.iter().find(|(_, seats)| Arc::strong_count(seats) <= SEATS) {

@@ -1,8 +1,9 @@
-//! The workers of a region in one round: whose update is awaited, in the sum, on its way, or counted. Pure.
+//! Tracks the workers behind a relay during one round: whose update is pending, summed, sent or accepted. No
+//! I/O.
 //!
-//! An update that is in a sum cannot be taken out of it. So whoever sent one is not asked again while the sum may still
-//! be counted, as the coordinator does not ask those again whom it has counted: a worker that lost its disk would train
-//! another update, and keep the state that belongs to that.
+//! An update cannot be removed from a sum. A worker is therefore not reassigned while a sum with its update
+//! may still be accepted, just as the coordinator does not reassign accepted workers. A worker that had lost
+//! its disk would train a different update and keep the client state of that one.
 
 use crate::machine::Decision;
 use proto::v1::{RejectReason, SummedUpdate};
@@ -10,32 +11,33 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq)]
 enum Member {
-    /// The worker's update is awaited.
+    /// The worker's update is pending.
     Training,
-    /// The worker's connection is lost: its update is taken, but not awaited.
+    /// The worker is disconnected. Its update is still accepted, but the relay does not wait for it.
     Away,
-    /// The worker cannot take part, or its update was refused.
+    /// The worker declined, or its update was rejected.
     Out,
     /// The worker's update is in the sum.
     Folded(SummedUpdate),
-    /// The sum with its update is on its way.
+    /// The sum that contains the worker's update is being uploaded.
     Sent,
-    /// The coordinator has counted its update, before the session of that number began.
+    /// The coordinator accepted the worker's update before the session with this number started.
     Counted(u64),
 }
 
-/// Members of a round.
+/// The state of each worker in one round.
 #[derive(Debug, Default)]
 pub(super) struct RoundMembers {
     members: BTreeMap<String, Member>,
 }
 
 impl RoundMembers {
-    /// Takes the coordinator's order to train, which came over that session. Gives whether the worker is to hear of it.
+    /// Records an assignment that arrived on this session. Returns whether to forward it to the worker.
     pub(super) fn assign(&mut self, worker: &str, session: u64) -> bool {
         let is_settled = match self.members.get(worker) {
             Some(Member::Folded(_) | Member::Sent) => true,
-            // Given before the update was counted. A later session is asked if the coordinator has lost it.
+            // An older session's assignment predates the acceptance. A newer one means the coordinator lost
+            // the update.
             Some(Member::Counted(at)) => session < *at,
             _ => false,
         };
@@ -45,7 +47,7 @@ impl RoundMembers {
         !is_settled
     }
 
-    /// Answers a worker that offers its update.
+    /// Decides whether a worker may upload its update.
     pub(super) fn offer(&self, worker: &str) -> Decision {
         match self.members.get(worker) {
             Some(Member::Training | Member::Away) => Decision::Accept,
@@ -56,19 +58,19 @@ impl RoundMembers {
         }
     }
 
-    /// Notes that a worker's update is in the sum.
+    /// Records that a worker's update is in the sum.
     pub(super) fn fold(&mut self, update: SummedUpdate) {
         self.members.insert(update.worker.clone(), Member::Folded(update));
     }
 
-    /// Stops waiting for a worker whose connection is lost.
+    /// Stops waiting for a disconnected worker.
     pub(super) fn leave(&mut self, worker: &str) {
         if let Some(member) = self.members.get_mut(worker).filter(|member| **member == Member::Training) {
             *member = Member::Away;
         }
     }
 
-    /// Takes a worker out of the round; false if its update is in a sum.
+    /// Removes a worker from the round. Returns false if its update is already in a sum.
     pub(super) fn dismiss(&mut self, worker: &str) -> bool {
         let is_in = matches!(self.members.get(worker), Some(Member::Folded(_) | Member::Sent));
         if !is_in {
@@ -77,34 +79,34 @@ impl RoundMembers {
         !is_in
     }
 
-    /// Notes that the coordinator has counted a worker's update, which was in no sum.
+    /// Records that the coordinator accepted an update that was forwarded on its own.
     pub(super) fn pass(&mut self, worker: &str, at: u64) {
         self.members.insert(worker.to_owned(), Member::Counted(at));
     }
 
-    /// Workers that have had an order for the round.
+    /// Returns the number of workers that were assigned this round.
     pub(super) fn count(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether an update is awaited.
+    /// Returns whether any update is pending.
     pub(super) fn is_awaiting(&self) -> bool {
         self.members.values().any(|member| *member == Member::Training)
     }
 
-    /// Whether there is a sum that can be sent: one is on its way at a time.
+    /// Returns whether a sum is ready to send. Only one sum is uploaded at a time.
     pub(super) fn has_sum(&self) -> bool {
         let is_on_its_way = self.members.values().any(|member| *member == Member::Sent);
         !is_on_its_way && self.members.values().any(|member| matches!(member, Member::Folded(_)))
     }
 
-    /// Workers whose updates are in a sum that is not counted.
+    /// Returns the workers whose updates are in a sum that has not been accepted yet.
     pub(super) fn waiting(&self) -> impl Iterator<Item = &String> {
         let waits = |member: &Member| matches!(member, Member::Folded(_) | Member::Sent);
         self.members.iter().filter(move |(_, member)| waits(member)).map(|(worker, _)| worker)
     }
 
-    /// Sends the sum: gives the updates in it.
+    /// Marks the sum as sent and returns the updates in it.
     pub(super) fn send(&mut self) -> Vec<SummedUpdate> {
         let mut updates = Vec::new();
         for member in self.members.values_mut() {
@@ -116,14 +118,14 @@ impl RoundMembers {
         updates
     }
 
-    /// Notes that the sum that was on its way is counted, before the session of that number began.
+    /// Records that the uploaded sum was accepted before the session with this number started.
     pub(super) fn confirm(&mut self, at: u64) {
         for member in self.members.values_mut().filter(|member| **member == Member::Sent) {
             *member = Member::Counted(at);
         }
     }
 
-    /// Forgets the sum that was on its way: gives the workers who must be asked again.
+    /// Records that the uploaded sum was lost. Returns the workers that must be assigned again.
     pub(super) fn lose(&mut self) -> Vec<String> {
         let lost = self.members.extract_if(.., |_, member| *member == Member::Sent);
         lost.map(|(worker, _)| worker).collect()

@@ -1,14 +1,18 @@
-//! A relay: to the workers of a region it is their coordinator, to the coordinator above it is those workers.
+//! A relay for hierarchical aggregation. It acts as the coordinator towards the workers of a region, and as
+//! those workers towards the upstream coordinator.
 //!
 //! ```text
 //! worker ──session, fetch, upload──▶ relay ──a session for each worker, one fetch, one sum──▶ coordinator
 //! ```
 //!
-//! The coordinator draws, evaluates and commits as if its workers were connected to it: each has a session of its own
-//! there, and what is said in it goes through. Only vectors stop here. Each is fetched once; updates are folded as the
-//! coordinator would fold them, and their sum is sent with the scalars of each ([`region`]). So a relay keeps nothing
-//! that a restart needs: its sessions break, the coordinator asks those again whom it has not counted, and they still
-//! have their updates. The same repairs whatever else goes wrong: the session ends.
+//! The coordinator samples, evaluates and commits as if the workers were connected directly: each has an
+//! upstream session, and the relay forwards its messages. Only vectors are handled here. Each is downloaded
+//! once. Updates are accumulated exactly as the coordinator would, and their sum is uploaded with each
+//! update's metadata ([`region`]).
+//!
+//! A relay therefore needs no persistent state. After a restart its sessions break, the coordinator reassigns
+//! the workers that it has not accepted, and those still have their updates. Other errors are handled the
+//! same way, by ending the session.
 
 mod connections;
 mod members;
@@ -52,20 +56,20 @@ use vectors::VectorCache;
 pub(crate) use connections::WORKERS_MAX;
 pub(crate) use session::UpstreamSession;
 
-/// The coordinator above a relay.
+/// The upstream coordinator of a relay.
 #[derive(Debug, Clone)]
 pub struct Upstream {
     /// Address of the coordinator.
     pub endpoint: Endpoint,
-    /// Maker of connections to it.
+    /// The connector that opens connections to the coordinator.
     pub connector: Connector,
 }
 
-/// An update that went through by itself and was counted.
+/// An update that was forwarded on its own and accepted by the coordinator.
 #[derive(Debug, Clone, Copy)]
 struct Passed {
     round: u64,
-    /// Number of the session that would have been next.
+    /// The next session number at the time of acceptance.
     at: u64,
 }
 
@@ -75,12 +79,13 @@ pub(crate) struct Relay {
     parts: RunContext,
     pub(crate) link: Arc<UpstreamLink>,
     pub(crate) vectors: Arc<VectorCache>,
-    /// Whether the coordinator takes sums; an older one gets each update.
+    /// Whether the coordinator accepts sums. An older coordinator gets each update separately.
     takes_sums: AtomicBool,
     uplinks: Mutex<BTreeMap<String, Uplink>>,
-    /// Runs by id; `None`: their updates go through one by one.
+    /// The queue of each run's region task, by run id. `None` means that the run's updates are forwarded one
+    /// by one.
     regions: Mutex<BTreeMap<String, Option<mpsc::Sender<Order>>>>,
-    /// The last update of each run and worker that went through by itself.
+    /// The last individually forwarded update, by run and worker.
     passed: Mutex<BTreeMap<(String, String), Passed>>,
 }
 
@@ -89,7 +94,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Relay {
-    /// A relay to which nobody is connected, and which has not joined the coordinator.
+    /// Creates a relay that has no workers and is not yet connected upstream.
     pub(crate) fn new(name: WorkerName, parts: RunContext) -> Arc<Self> {
         let link = Arc::new(UpstreamLink::new(parts.health.clone()));
         let vectors = Arc::new(VectorCache::new(Arc::clone(&link), &parts));
@@ -105,7 +110,7 @@ impl Relay {
         })
     }
 
-    /// Tells the coordinator what a worker has said.
+    /// Forwards a worker's message to the coordinator.
     pub(crate) async fn forward(&self, worker: &str, said: Said) {
         if let Said::Decline(decline) = &said
             && let Some(region) = self.region(&decline.run)
@@ -115,8 +120,8 @@ impl Relay {
         self.say(worker, said);
     }
 
-    /// Says something to the coordinator in a worker's session. One whose queue is full is ended, unless nobody will
-    /// miss what was said.
+    /// Sends a message on a worker's upstream session. If the queue is full, drops a progress report, and for
+    /// any other message ends the session.
     fn say(&self, worker: &str, said: Said) {
         let is_needed = !matches!(said, Said::Progress(_));
         let full = lock(&self.uplinks)
@@ -127,7 +132,7 @@ impl Relay {
         }
     }
 
-    /// Takes a message of the coordinator for a worker, which came over that session.
+    /// Handles a message from the coordinator to a worker, which arrived on this session.
     async fn down(self: &Arc<Self>, worker: &str, session: u64, body: Body) {
         let run = match &body {
             Body::Welcome(_) | Body::Refusal(_) | Body::Heartbeat(_) => return,
@@ -143,7 +148,7 @@ impl Relay {
             }
             Body::Closed(closed) => Some(&closed.run),
             Body::Abandon(abandon) => {
-                // A round that is given up begins anew.
+                // An abandoned round starts again from scratch.
                 lock(&self.passed).remove(&(abandon.run.clone(), worker.to_owned()));
                 if !matches!(abandon.reason(), AbandonReason::Deadline | AbandonReason::Paused) {
                     self.vectors.forget_run(&abandon.run);
@@ -171,7 +176,7 @@ impl Relay {
         lock(&self.regions).get(run).cloned().flatten()
     }
 
-    /// Sets the task of a run going, if it is new here and its updates can be added up.
+    /// Starts a run's region task if the run is new to this relay and its updates can be summed.
     fn open_region(self: &Arc<Self>, order: &Assignment) {
         let mut regions = lock(&self.regions);
         if regions.contains_key(&order.run) || !self.takes_sums.load(Ordering::Relaxed) {
@@ -194,7 +199,8 @@ impl Relay {
         regions.insert(order.run.clone(), region);
     }
 
-    /// Tells whether an update is added up here. What is not known here is for the coordinator to decide.
+    /// Returns whether this relay sums the update. Any update that it does not expect is left to the
+    /// coordinator.
     pub(crate) async fn adds(&self, header: &UploadHeader) -> bool {
         if header.model.is_some() {
             return false;
@@ -206,7 +212,7 @@ impl Relay {
         !matches!(offer, None | Some(crate::machine::Decision::Reject(_)))
     }
 
-    /// Sends an update on as it comes, and the answers back.
+    /// Streams an upload to the coordinator, and the replies back to the worker.
     pub(crate) async fn pass_on(
         &self,
         header: &UploadHeader,
@@ -254,7 +260,7 @@ impl Relay {
         }
     }
 
-    /// Notes that the coordinator has counted an update that went through by itself.
+    /// Records that the coordinator accepted an individually forwarded update.
     async fn note_passed(&self, header: &UploadHeader) {
         let passed = Passed { round: header.round, at: self.parts.fleet.next_session() };
         lock(&self.passed).insert((header.run.clone(), header.worker.clone()), passed);
@@ -263,7 +269,7 @@ impl Relay {
         }
     }
 
-    /// The update of a worker that went through by itself for that round.
+    /// Returns a worker's individually forwarded update for this round, if there is one.
     fn passed(&self, run: &str, worker: &str, round: u64) -> Option<Passed> {
         let key = (run.to_owned(), worker.to_owned());
         lock(&self.passed).get(&key).copied().filter(|passed| passed.round == round)

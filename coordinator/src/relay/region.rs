@@ -1,8 +1,8 @@
-//! The task of one run at a relay: takes in the updates of its region, and sends their sum.
+//! The task that handles one run on a relay: it accumulates the region's updates and uploads their sum.
 //!
-//! A sum is sent when nobody is left who could still answer, or when most of the round's time is over; what comes later
-//! makes another one. One that the coordinator refuses is lost: the sessions of those who were in it end, so that they
-//! are asked again for what is still wanted.
+//! The sum is sent once no more updates are expected, or when most of the round's time has passed. Later
+//! updates go into another sum. If the coordinator rejects a sum, the relay discards it and ends the sessions
+//! of its workers, so that they are assigned again.
 
 use super::{Passed, Relay, members::RoundMembers, sums::send_sum};
 use crate::{
@@ -28,26 +28,28 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// Orders for a round come within so long of each other. The sum waits for more if the coordinator has not said how many
-/// there are, or if some of them have not come.
+/// The longest expected gap between assignments of one round. The relay waits this long for more if it does
+/// not know their number, or has not received all of them.
 const LINGER: Duration = Duration::from_millis(50);
-/// Rounds that are kept: orders for the last one may still arrive.
+/// The number of rounds to keep, because assignments for the previous round may still arrive.
 const ROUNDS: usize = 2;
-/// Workers who wait for others are not stuck, which the coordinator is told so often.
+/// The interval of progress reports for workers whose updates wait in a sum, so that they do not count as
+/// stalled.
 const REPORT: Duration = Duration::from_secs(5);
 
-/// News of a run beside its uploads.
+/// A message to a region task, other than an upload.
 #[derive(Debug)]
 pub(super) enum Order {
-    /// A message of the coordinator for a worker, which came over that session.
+    /// A message from the coordinator to a worker, which arrived on this session.
     Down { worker: String, session: u64, body: Box<Body> },
-    /// A worker cannot take part in a round.
+    /// A worker declined a round.
     Declined { worker: String, round: u64 },
-    /// The coordinator has counted an update that went through by itself.
+    /// The coordinator accepted an individually forwarded update.
     Passed { worker: String, passed: Passed },
 }
 
-/// A round by its number and its model: a coordinator that was set back may train another one of that number.
+/// Identifies a round by number and model, because a coordinator restored from a backup may reuse a round
+/// number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RoundKey {
     round: u64,
@@ -59,18 +61,18 @@ struct Round {
     key: RoundKey,
     members: RoundMembers,
     accumulators: Vec<Accumulator>,
-    /// Number of orders that were sent together; 0: the coordinator has not said.
+    /// The number of assignments that the coordinator sent together, or 0 if unknown.
     expected: usize,
-    /// Time of the last order or update.
+    /// The time of the last assignment or update.
     changed: Instant,
-    /// Time from which nobody is waited for.
+    /// The time after which the relay stops waiting for updates.
     until: Instant,
-    /// The sum on its way.
+    /// The task that is uploading the sum.
     sending: Option<AbortOnDropHandle<()>>,
 }
 
 impl Round {
-    /// Time at which its sum is to be sent, if there is one.
+    /// Returns the time at which to send the round's sum, if there is one.
     fn due(&self) -> Option<Instant> {
         let is_complete = self.expected > 0 && self.members.count() >= self.expected;
         let quiet = if is_complete { self.changed } else { self.changed + LINGER };
@@ -79,20 +81,20 @@ impl Round {
     }
 }
 
-/// Answer of the coordinator to a sum.
+/// The coordinator's reply to a sum.
 type Answer = (RoundKey, UploadVerdict);
 
 pub(super) struct Region {
     relay: Arc<Relay>,
     shared: Arc<Shared>,
-    /// The run file, as it came last.
+    /// The most recently received run file.
     spec: String,
-    /// The newest last.
+    /// The open rounds, oldest first.
     rounds: Vec<Round>,
     commands: mpsc::Receiver<Command>,
     orders: mpsc::Receiver<Order>,
     answers: (mpsc::Sender<Answer>, mpsc::Receiver<Answer>),
-    /// Reports to the coordinator so far.
+    /// The number of progress reports sent so far.
     reports: u64,
 }
 
@@ -126,7 +128,8 @@ impl Region {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                // Before orders: one that follows a verdict says that the coordinator has lost the sum.
+                // Handle replies first: an assignment that follows an acceptance means that the coordinator
+                // lost the sum.
                 Some((key, verdict)) = self.answers.1.recv() => self.settle(&key, &verdict),
                 Some(order) = self.orders.recv() => self.obey(order),
                 Some(command) = self.commands.recv() => self.command(command).await,
@@ -164,7 +167,7 @@ impl Region {
                 };
                 if is_for_worker {
                     if let Body::Assignment(order) = &mut *body {
-                        // How many train beside it is for the relay alone.
+                        // Only the relay needs to know how many workers were assigned together.
                         order.together.clear();
                     }
                     self.relay.parts.fleet.send(&worker, CoordinatorMessage { body: Some(*body) });
@@ -183,7 +186,7 @@ impl Region {
         }
     }
 
-    /// Takes an order to train; gives whether its worker is to hear of it.
+    /// Records an assignment. Returns whether to forward it to the worker.
     fn assign(&mut self, worker: &str, session: u64, order: &Assignment) -> bool {
         if order.spec != self.spec {
             self.reload(order);
@@ -215,7 +218,7 @@ impl Region {
         {
             round.members.pass(worker, passed.at);
         }
-        // A fifth of the time is left for the way of the sum.
+        // Reserve a fifth of the remaining time for uploading the sum.
         let patience = Duration::from_millis(order.remaining_ms / 5 * 4);
         round.until = round.until.max(now.checked_add(patience).unwrap_or(now));
         round.changed = now;
@@ -225,7 +228,7 @@ impl Region {
         round.members.assign(worker, session)
     }
 
-    /// Goes by another run file: an operator has given the run more rounds.
+    /// Switches to a changed run file, after an operator has extended the run.
     fn reload(&mut self, order: &Assignment) {
         let spec = RunSpec::from_json(&order.spec);
         match spec.and_then(|spec| RunHandle::of_relay(order, spec, &self.relay.parts.config)) {
@@ -239,8 +242,8 @@ impl Region {
         }
     }
 
-    /// Lets those come back whose updates are in a sum that will be dropped: the round may have been resumed, and then
-    /// they are asked again.
+    /// Ends the sessions of workers whose updates are in a sum that will be dropped. If the round was
+    /// resumed, they are assigned again when they reconnect.
     fn recall(&self, last: u64) {
         for round in self.rounds.iter().filter(|round| round.key.round <= last) {
             for worker in round.members.waiting() {
@@ -249,7 +252,7 @@ impl Region {
         }
     }
 
-    /// Forgets the rounds up to this one: they are over, or void.
+    /// Drops all rounds up to and including `last`, which are closed or abandoned.
     fn forget(&mut self, last: u64) {
         self.rounds.retain(|round| round.key.round > last);
         if self.rounds.is_empty() {
@@ -279,7 +282,7 @@ impl Region {
                     round.members.leave(&worker);
                 }
             }
-            // Nobody else asks a relay anything.
+            // The services send no other command to a relay.
             _ => {}
         }
     }
@@ -289,7 +292,7 @@ impl Region {
         self.round(round).map_or_else(over, |round| round.members.offer(worker))
     }
 
-    /// Adds a vetted update to the sum of its round.
+    /// Adds a validated update to its round's sum.
     async fn deliver(&mut self, upload: Delivery) -> Decision {
         let Delivery { worker, round, facts, fold_facts, payload } = upload;
         let decision = self.offer(&worker, round);
@@ -306,7 +309,7 @@ impl Region {
             payload.give_to(&shared.buffers);
             accumulators
         });
-        // A panic there is a fault of the program, and would leave half an update in the sum.
+        // A panic here is a bug, and would leave a partial update in the sum.
         round.accumulators = folded.await.expect("folding does not fail");
         round.changed = Instant::now();
         round.members.fold(SummedUpdate {
@@ -319,7 +322,7 @@ impl Region {
         decision
     }
 
-    /// Tells the coordinator that a worker's update cannot be counted, and why.
+    /// Reports to the coordinator that a worker's update was rejected, and why.
     fn refuse(&mut self, worker: &str, round: u64, reason: RejectReason, detail: &str) {
         if let Some(round) = self.round(round) {
             round.members.dismiss(worker);
@@ -327,7 +330,7 @@ impl Region {
         let detail = format!("relay `{}` refused the update ({}): {detail}", self.relay.name, reason.label());
         let run = self.shared.id.clone();
         let rejected = reason.into();
-        // A coordinator that does not know of refusals at relays takes it for a decline.
+        // An older coordinator, which does not know about rejections by relays, treats this as a decline.
         let reason = DeclineReason::Training.into();
         let decline = Decline { run, round, reason, detail, rejected, ..Decline::default() };
         self.relay.say(worker, Said::Decline(decline));
@@ -364,7 +367,7 @@ impl Region {
         }
     }
 
-    /// Takes the coordinator's answer to a sum.
+    /// Handles the coordinator's reply to a sum.
     fn settle(&mut self, key: &RoundKey, verdict: &UploadVerdict) {
         let at = self.relay.parts.fleet.next_session();
         let Some(round) = self.rounds.iter_mut().find(|round| round.key == *key) else { return };
@@ -377,7 +380,7 @@ impl Region {
         let why = &verdict.detail;
         tracing::warn!(run, round, reason, why, updates = workers.len(), "the coordinator refused a sum");
         if matches!(verdict.reason(), RejectReason::StaleRound | RejectReason::UnknownRun) {
-            // It tells everybody that the round is over.
+            // The coordinator notifies the workers itself that the round is over.
             return;
         }
         for worker in &workers {
@@ -385,7 +388,7 @@ impl Region {
         }
     }
 
-    /// Tells the coordinator that those who wait for others are not stuck.
+    /// Sends progress reports for workers whose updates wait in a sum, so that they do not count as stalled.
     fn report(&mut self) {
         self.reports += 1;
         for round in &self.rounds {

@@ -1,4 +1,5 @@
-//! The session of a worker with the coordinator above, beside the one that it has with its relay. They end together.
+//! The upstream session that a relay opens for each of its workers. It ends together with the worker's
+//! session.
 
 use super::{Relay, connections::Seat, lock};
 use crate::{access::of_region, fleet::Session};
@@ -21,27 +22,28 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
-/// Time for the coordinator's answer to a greeting: a little less than a worker gives its relay.
+/// The timeout for the coordinator's reply to `Hello`. It is slightly shorter than the worker's timeout for
+/// the relay.
 const GREET: Duration = Duration::from_secs(8);
 
-/// The way from a worker's session to the coordinator.
+/// The sending side of a worker's upstream session.
 #[derive(Debug)]
 pub(super) struct Uplink {
-    /// Number of the session at the relay.
+    /// The number of the worker's session on the relay.
     number: u64,
     pub(super) out: mpsc::Sender<WorkerMessage>,
 }
 
-/// A session above that was welcomed.
+/// An upstream session that the coordinator has accepted.
 pub(crate) struct UpstreamSession {
     out: mpsc::Sender<WorkerMessage>,
     messages: Streaming<CoordinatorMessage>,
     seat: Seat,
-    /// Number of the history to which the coordinator's runs belong.
+    /// The id of the coordinator's history, to which its runs belong.
     pub(crate) history: u64,
 }
 
-/// A session above that is followed until this is dropped.
+/// A guard that keeps forwarding an upstream session until it is dropped.
 pub(crate) struct RelayedSession {
     relay: Arc<Relay>,
     worker: String,
@@ -59,7 +61,7 @@ impl Drop for RelayedSession {
 }
 
 impl Relay {
-    /// Greets the coordinator as a worker that has greeted this relay.
+    /// Opens an upstream session on behalf of a worker that has sent `Hello` to this relay.
     pub(crate) async fn join(&self, hello: &Hello) -> Result<UpstreamSession, (ErrorCode, String)> {
         of_region(self.name.as_str(), &hello.worker).map_err(|why| (ErrorCode::Name, why))?;
         if hello.capabilities.iter().any(|capability| capability == RELAYED) {
@@ -96,7 +98,7 @@ impl Relay {
         }
     }
 
-    /// Follows a session above on behalf of one here that has been welcomed, too.
+    /// Starts forwarding between an upstream session and the worker's accepted local session.
     pub(crate) fn follow(
         self: &Arc<Self>,
         worker: &str,
@@ -123,7 +125,7 @@ impl Relay {
         }
     }
 
-    /// Takes the coordinator's messages, and gives signs of life, until one of the sessions ends.
+    /// Receives the coordinator's messages and sends heartbeats until either session ends.
     async fn listen(
         self: &Arc<Self>,
         worker: &str,
@@ -140,7 +142,7 @@ impl Relay {
                 _ = beat.tick() => {
                     let heartbeat = Said::Heartbeat(Heartbeat { sequence });
                     sequence += 1;
-                    // A full queue holds signs of life of its own.
+                    // If the queue is full, its messages already show that the session is alive.
                     let _ = out.try_send(WorkerMessage { body: Some(heartbeat) });
                     continue;
                 }
@@ -150,7 +152,7 @@ impl Relay {
                 Ok(Some(CoordinatorMessage { body: Some(body) })) => {
                     self.down(worker, session.number, body).await;
                 }
-                // A newer coordinator may say what this version does not know.
+                // A newer coordinator may send messages that this version does not know.
                 Ok(Some(_)) => {}
                 Ok(None) => return tracing::info!(worker, "the coordinator ended the session"),
                 Err(status) => {

@@ -1,4 +1,4 @@
-//! Sending a sum: offered until the coordinator has answered, from where a broken transfer stopped.
+//! Uploads a relay's sum. An interrupted transfer is resumed until the coordinator replies.
 
 use super::upstream::UpstreamLink;
 use algorithms::fold::Accumulator;
@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::{sync::oneshot, time::sleep};
 use tonic::Status;
 
-/// Pauses between two tries, the first and the longest.
+/// The first delay between attempts. It doubles up to `RETRY_MAX`.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// An accumulator as the bytes of its sum.
+/// Exposes an accumulator's sum as bytes.
 struct Payload(Accumulator);
 
 impl AsRef<[u8]> for Payload {
@@ -28,7 +28,7 @@ impl AsRef<[u8]> for Payload {
     }
 }
 
-/// Sends a sum until there is a verdict. Whoever drops this gives it up.
+/// Uploads a sum, retrying until there is a verdict. Drop the future to cancel the upload.
 pub(super) async fn send_sum(
     link: &UpstreamLink,
     header: UploadHeader,

@@ -1,5 +1,5 @@
-//! The coordinator above: the relay joins it, and then follows its health. A relay whose coordinator is away can do
-//! nothing for its workers, and says so.
+//! Connects a relay to its coordinator and mirrors the coordinator's health. While the coordinator is
+//! unavailable, the relay reports that it is not serving.
 
 use super::{Upstream, connections::Connections};
 use crate::health::{Component, Health};
@@ -13,35 +13,35 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// Pause before the coordinator is asked again.
+/// The delay before the coordinator's health is requested again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The way from a relay to the coordinator above.
+/// A relay's link to its upstream coordinator.
 pub(crate) struct UpstreamLink {
-    /// Present once the relay has joined the coordinator.
+    /// Set once the relay has joined the coordinator.
     connections: OnceLock<Connections>,
     health: Health,
 }
 
 impl UpstreamLink {
-    /// A link that has not joined the coordinator, as health tells from now on.
+    /// Creates an unconnected link, and reports the relay as not ready.
     pub(super) fn new(health: Health) -> Self {
         health.waits_for(Component::Upstream, "the relay has not joined the coordinator yet");
         Self { connections: OnceLock::new(), health }
     }
 
-    /// Connections to the coordinator.
+    /// Returns the connections to the coordinator.
     pub(super) fn connections(&self) -> Result<&Connections, Status> {
         let early = || Status::unavailable("the relay has not joined the coordinator yet");
         self.connections.get().ok_or_else(early)
     }
 
-    /// A client for vectors.
+    /// Returns a client for uploads and downloads.
     pub(super) fn vectors(&self) -> Result<FleetClient<PacedChannel>, Status> {
         self.connections().map(Connections::vectors)
     }
 
-    /// Joins the coordinator, and tells health whether it serves, until the relay stops.
+    /// Joins the coordinator, and mirrors its health until the relay stops.
     pub(crate) async fn follow(
         self: Arc<Self>,
         joining: BoxFuture<'static, Option<Upstream>>,
@@ -63,7 +63,7 @@ impl UpstreamLink {
         }
     }
 
-    /// Follows the coordinator's health as long as it serves; says why it does not.
+    /// Mirrors the coordinator's health until the stream fails, and returns the reason.
     async fn listen_to_health(&self, connections: &Connections) -> String {
         let asked = timeout(CALL, connections.watch_health()).await;
         let mut told = match asked {

@@ -1,4 +1,5 @@
-//! Vectors on their way down: each is fetched once, kept on the disk under its digest, and served from there.
+//! A relay's download cache. Each vector is fetched once, stored on disk under its digest, and served from
+//! there.
 
 use super::{lock, upstream::UpstreamLink};
 use crate::{fleet::Fleet, run::RunContext, store::Store};
@@ -16,19 +17,19 @@ use std::{
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
-/// Tries in a row that move nothing before those who ask are told.
+/// The number of consecutive attempts without progress after which a download fails.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Vectors that a run's orders have named.
+/// The vectors that a run's assignments refer to.
 #[derive(Debug, Default)]
 struct Named {
     round: u64,
-    /// Lengths of those of the present round, and of the one before.
+    /// Their lengths by digest, for the current and the previous round.
     lengths: [BTreeMap<Digest, u64>; 2],
 }
 
-/// Vectors that workers will ask for, those that are being fetched, and the places where they come from and stay.
+/// Tracks the vectors that workers will request, and fetches them from the coordinator on demand.
 pub(crate) struct VectorCache {
     link: Arc<UpstreamLink>,
     store: Arc<Store>,
@@ -38,14 +39,14 @@ pub(crate) struct VectorCache {
 }
 
 impl VectorCache {
-    /// A cache that expects nothing.
+    /// Creates an empty cache.
     pub(super) fn new(link: Arc<UpstreamLink>, parts: &RunContext) -> Self {
         let store = Arc::clone(&parts.store);
         let fleet = Arc::clone(&parts.fleet);
         Self { link, store, fleet, runs: Mutex::default(), fetching: Mutex::default() }
     }
 
-    /// Adds vectors that a run has named.
+    /// Registers vectors that a run refers to.
     pub(super) fn add<'a>(&self, run: &str, vectors: impl Iterator<Item = &'a VectorRef>) {
         let mut runs = lock(&self.runs);
         let named = runs.entry(run.to_owned()).or_default();
@@ -53,7 +54,7 @@ impl VectorCache {
         named.lengths[0].extend(vectors.filter_map(length));
     }
 
-    /// Begins another round of a run; tells whether it is another one.
+    /// Switches a run to this round. Returns false if it was already the current one.
     fn turn(&self, run: &str, round: u64) -> bool {
         let mut runs = lock(&self.runs);
         let named = runs.entry(run.to_owned()).or_default();
@@ -70,7 +71,7 @@ impl VectorCache {
         lock(&self.runs).get(run)?.lengths.iter().find_map(|lengths| lengths.get(&digest).copied())
     }
 
-    /// Expects the vectors of a round, and removes those that no run needs any more.
+    /// Registers the vectors of a round, and deletes those that no run needs any more.
     pub(super) fn expect_round(&self, order: &Assignment) {
         if self.turn(&order.run, order.round) {
             let digest = |vector: &VectorRef| Digest::from_bytes(&vector.digest).ok();
@@ -80,10 +81,10 @@ impl VectorCache {
         self.add(&order.run, order.vectors.iter());
     }
 
-    /// Removes the vectors of a run that is over, unless others need them.
+    /// Deletes the vectors of an ended run, unless another run needs them.
     pub(super) fn forget_run(&self, run: &str) {
         if lock(&self.runs).remove(run).is_some() {
-            // Each call keeps those of the one before.
+            // Collect twice, because each call keeps the vectors of the previous call.
             for _ in 0..2 {
                 self.fleet.collect_vectors(run, BTreeSet::new());
             }
@@ -93,7 +94,7 @@ impl VectorCache {
         }
     }
 
-    /// Sees to it that a vector is here; gives the coordinator's own stream if it is not known what it is.
+    /// Ensures that a vector is cached. For an unregistered vector, returns the coordinator's stream instead.
     pub(crate) async fn provide(
         self: &Arc<Self>,
         request: &FetchRequest,
@@ -106,7 +107,7 @@ impl VectorCache {
         let Some(length) = self.length(&request.run, digest) else {
             return Ok(Some(self.link.vectors()?.fetch(request.clone()).await?.into_inner()));
         };
-        // Goes on if the worker that asks has no more patience: the next one finds what has arrived.
+        // The fetch continues if the requesting worker gives up, so that the next request benefits.
         let cache = Arc::clone(self);
         let run = request.run.clone();
         let fetched = tokio::spawn(async move { cache.fetch_once(&run, digest, length).await });

@@ -1,12 +1,12 @@
-//! The task that owns a run: feeds the machine, does what it says, keeps the log.
+//! The task that owns a run. It sends events to the state machine, performs its actions and writes the event
+//! log.
 //!
-//! Everything that the machine decided is done in the order in which it decided it; what must be
-//! durable is durable before the next action. The actor never computes: folding, committing and
-//! evaluating happen on blocking threads.
+//! Actions are performed in order, and each write is durable before the next action starts. Aggregation,
+//! commits and evaluation run on blocking threads.
 //!
-//! Its data are parts that know nothing of each other: [`EventLog`], [`Aggregator`], [`PendingMetrics`], [`RunDisplay`],
-//! [`Background`], [`CommitLock`], [`Approvals`], [`Introductions`] and [`DueReset`]; [`SecureRound`] borrows some of them.
-//! The methods here and in `rounds` say in which order they are used.
+//! The actor's state consists of independent parts: [`EventLog`], [`Aggregator`], [`PendingMetrics`],
+//! [`RunDisplay`], [`Background`], [`CommitLock`], [`Approvals`], [`Introductions`] and [`DueReset`].
+//! [`SecureRound`] borrows some of them. The methods here and in `rounds` coordinate them.
 
 use super::{
     Command, RunContext, RunHandle, Shared,
@@ -53,29 +53,29 @@ pub(crate) struct Actor {
     pub(super) parts: RunContext,
     pub(super) shared: Arc<Shared>,
     pub(super) machine: Machine,
-    /// The run as its next write leaves it on disk.
+    /// The run record, including changes that are not persisted yet.
     pub(super) record: RunRecord,
     pub(super) log: EventLog,
     pub(super) aggregator: Aggregator,
     pub(super) approvals: Approvals,
     introductions: Introductions,
-    /// The last secure round whose members each worker was told since it connected.
+    /// For each worker, the last secure round whose masking group was sent to it since it connected.
     told: BTreeMap<String, u64>,
     pub(super) metrics: PendingMetrics,
     pub(super) display: RunDisplay,
     pub(super) background: Background,
     pub(super) commit_lock: CommitLock,
-    /// Calls that the machine has asked for, by time.
+    /// The machine's pending timers, ordered by expiry time.
     pub(super) timers: BTreeSet<(u64, Token)>,
-    /// The end of the run, while lines of its metrics wait for their evaluation.
+    /// The run's outcome, held back while metrics wait for their evaluation.
     pub(super) ending: Option<End>,
-    /// Client states that are to begin anew.
+    /// A pending reset of the client states.
     pub(super) reset: DueReset,
     commands: mpsc::Receiver<Command>,
 }
 
 impl Actor {
-    /// An actor for a stored run, with the aggregator if the run is private, and its handle.
+    /// Creates the actor and handle of a stored run. `mechanism` is present if the run is private.
     pub(crate) fn new(
         parts: RunContext,
         record: RunRecord,
@@ -108,7 +108,7 @@ impl Actor {
         Ok((actor, handle))
     }
 
-    /// The handle by which the services reach this task.
+    /// Returns a handle through which the services reach this task.
     fn handle_of_run(&self) -> RunHandle {
         RunHandle {
             shared: Arc::clone(&self.shared),
@@ -119,7 +119,8 @@ impl Actor {
         }
     }
 
-    /// Runs until the coordinator stops. An ended run stays, to answer late updates and questions.
+    /// Runs until the coordinator stops. The actor of an ended run stays alive to answer late uploads and
+    /// queries.
     pub(crate) async fn run(mut self) {
         if self.record.has_ended() {
             self.machine.set_ended(view::end_of(&self.record.state));
@@ -163,7 +164,7 @@ impl Actor {
                     self.approvals.reconnected(worker);
                 }
                 if matches!(event, Event::Joined { .. }) && self.choose_schema().await {
-                    // Tells the new machine who is there, this worker included.
+                    // `start` reports all connected workers to the new machine, including this one.
                     return Box::pin(self.start()).await;
                 }
                 self.tell_machine(event).await;
@@ -239,7 +240,8 @@ impl Actor {
         }
     }
 
-    /// Hands an event of a session on, unless the worker has yet to introduce itself.
+    /// Passes a session's event to the machine, unless the worker must first approve the run or send its
+    /// keys.
     async fn tell_machine(&mut self, event: Event) {
         let is_for_machine = match &event {
             Event::Joined { worker } => return self.offer_or_join(worker.clone()).await,
@@ -258,7 +260,8 @@ impl Actor {
         }
     }
 
-    /// Offers the run to a worker that needs an offer. Any other worker joins, as does one that has accepted before.
+    /// Offers the run to a worker that requires approval. Any other worker joins, as does one that has
+    /// already accepted.
     async fn offer_or_join(&mut self, worker: String) {
         if !self.parts.fleet.needs_offer(&worker) {
             self.approvals.forget(&worker);
@@ -285,19 +288,20 @@ impl Actor {
         self.flush();
     }
 
-    /// Holds the start of the run back while answers to its offers are due.
+    /// Delays the start of the run while approvals are pending.
     async fn await_approvals(&mut self) {
         let now = self.parts.clock.now();
         let until = self.approvals.awaited_until(self.machine.phase(), now);
         self.timers.extend(until.map(|at| (at, Token::Approvals)));
-        // The last worker to accept a secure run has yet to introduce itself.
+        // The last worker to accept a secure run must still send its keys.
         let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
         if on != self.machine.awaits_approvals() {
             self.handle(Event::AwaitApprovals { on }).await;
         }
     }
 
-    /// Tells the machine that a worker is there; in a secure run once it has introduced itself, as all who were asked.
+    /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
+    /// complete.
     async fn join(&mut self, worker: String) {
         if self.shared.spec.secure.is_none() {
             return self.handle(Event::Joined { worker }).await;
@@ -305,13 +309,13 @@ impl Actor {
         self.told.remove(&worker);
         self.send(&worker, Body::Introduce(v1::Introduce { run: self.shared.id.clone() }));
         if self.introductions.ask(worker) {
-            // From the first one on: whoever comes and goes does not prolong it.
+            // The timeout starts with the first request, so reconnecting workers cannot extend it.
             let at = self.parts.clock.now() + introduction_ms(self.machine.rules());
             self.timers.insert((at, Token::Introductions));
         }
     }
 
-    /// Lets the others in without those that were asked and are silent.
+    /// Handles the key-exchange timeout: admits the workers that have answered, without the rest.
     async fn end_introductions(&mut self) {
         let seconds = introduction_ms(self.machine.rules()) as f64 / 1_000.0;
         for worker in self.introductions.expire() {
@@ -323,7 +327,7 @@ impl Actor {
         self.let_in().await;
     }
 
-    /// Takes the introduction of a worker that was asked for it.
+    /// Handles the keys that a worker sent on request.
     async fn introduced(&mut self, worker: &str, said: &v1::Introduction) {
         if !self.introductions.stop_asking(worker) {
             return;
@@ -335,7 +339,8 @@ impl Actor {
         self.let_in().await;
     }
 
-    /// Notes that a worker will not introduce itself, and why if it says so; gives whether it was asked.
+    /// Ends a worker's key exchange without keys, optionally with a reason. Returns whether a request was
+    /// pending.
     async fn dismiss(&mut self, worker: &str, why: Option<String>) -> bool {
         let was_asked = self.introductions.dismiss(worker);
         if was_asked {
@@ -347,7 +352,7 @@ impl Actor {
         was_asked
     }
 
-    /// Lets all in together that have introduced themselves, unless somebody is waited for.
+    /// Admits all workers that have sent their keys, once no request is pending.
     async fn let_in(&mut self) {
         let Some(ready) = self.introductions.take_ready() else { return };
         self.timers.retain(|(_, token)| *token != Token::Introductions);
@@ -371,7 +376,8 @@ impl Actor {
         self.act(actions).await;
     }
 
-    /// Asks the machine what to do about an event, and lends it a secret before if it needs one.
+    /// Sends an event to the machine and returns its actions. First provides a secret if the machine needs
+    /// one.
     pub(super) fn decide(&mut self, mut event: Event) -> Vec<Action> {
         if self.machine.needs_secret() {
             match Secret::draw() {
@@ -447,13 +453,13 @@ impl Actor {
         self.parts.fleet.send(worker, CoordinatorMessage { body: Some(body) });
     }
 
-    /// The handler of the open round of a secure run.
+    /// Returns the view that handles the open round of a secure run.
     pub(super) fn secure_round(&mut self) -> SecureRound<'_> {
         let Self { machine, parts, shared, record, aggregator, display, told, .. } = self;
         SecureRound { round: machine.round(), parts, shared, record, aggregator, display, told }
     }
 
-    /// Goes on with the set that was being summed up when the coordinator stopped, before the machine starts.
+    /// Restores the set that was being unmasked when the coordinator stopped. Call before the machine starts.
     async fn resume_closing(&mut self) {
         let Some(state) = self.record.secure.as_ref().and_then(|secure| secure.closing.clone()) else {
             return;
@@ -464,13 +470,14 @@ impl Actor {
         }
     }
 
-    /// Sets the machine going, and tells it who is there.
+    /// Starts the machine and reports the connected workers to it.
     pub(super) async fn start(&mut self) {
         self.choose_schema().await;
         self.display.set_unfit(self.parts.fleet.unfit(&self.shared));
         self.machine.gather();
         self.handle(Event::Start).await;
-        // Updates may come before their workers are assigned anything.
+        // After a restart, masked updates may arrive before any assignment is sent, so build the masking
+        // group now.
         self.secure_round().circle();
         for worker in self.parts.fleet.quarantined() {
             self.handle(Event::Quarantine { worker, on: true }).await;
@@ -482,12 +489,12 @@ impl Actor {
         self.handle(Event::Gathered).await;
     }
 
-    /// Goes on with another record, which is not durable yet.
+    /// Replaces the record and rebuilds the machine from it. The caller must persist the record.
     pub(super) fn reload(&mut self, record: RunRecord) -> Result<(), SpecError> {
         self.shared = Arc::new(Shared::new(&record, self.shared.privacy.clone(), &self.parts.config)?);
         self.machine = Machine::new(Rules::from(&record.spec), record.restored());
         self.timers.clear();
-        // All are asked once more to introduce themselves.
+        // All workers must send their keys again.
         self.introductions = Introductions::default();
         self.approvals.renew_offer();
         self.told.clear();
@@ -498,7 +505,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Takes the model that the run begins with from the worker that was asked for it.
+    /// Handles the initial model from the worker that was asked for it.
     async fn begin(&mut self, worker: String, model: FirstModel, reply: oneshot::Sender<Decision>) {
         let decision = self.machine.offer(&worker, 0);
         if decision != Decision::Accept {
@@ -528,7 +535,7 @@ impl Actor {
             Err(BeginError::Spec(error)) => {
                 let detail = error.to_string();
                 let _ = reply.send(Decision::reject(RejectReason::Shape, detail.as_str()));
-                // Every worker has this model: asking another one would change nothing.
+                // All workers have the same model, so asking another would not help.
                 return self.handle(Event::Failed { reason: detail }).await;
             }
         }
@@ -541,8 +548,8 @@ impl Actor {
         self.start().await;
     }
 
-    /// Begins a new run anew if that settles where its schema comes from. True if the machine is another one,
-    /// which is to be started.
+    /// Reinitialises an unstarted run once the source of its schema is known. Returns true if the caller must
+    /// start a new machine.
     async fn choose_schema(&mut self) -> bool {
         if !self.machine.members().is_empty() {
             return false;
@@ -555,7 +562,7 @@ impl Actor {
         reloaded.is_ok()
     }
 
-    /// Gives the run the one schema that fits all sites, and the model that follows from it.
+    /// Negotiates one schema from the workers' descriptions, and builds the model for it.
     async fn agree(&mut self, told: BTreeMap<String, String>) {
         let sites: Vec<String> = told.keys().cloned().collect();
         let (record, notes) = match agree::agreed(&self.parts, &self.record, told).await {
@@ -572,7 +579,7 @@ impl Actor {
         Box::pin(self.start()).await;
     }
 
-    /// Goes on with a failed run after its last committed round.
+    /// Resumes a failed run after its last committed round.
     async fn revive(&mut self) -> Result<(), ResumeError> {
         let state = self.machine.phase().label();
         let record = resume::revived(&self.parts.store, &self.record, state).await?;
@@ -584,7 +591,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Goes on for some rounds after the last one, with all that the run keeps.
+    /// Extends a finished run by `rounds` rounds, keeping all its state.
     async fn extend(&mut self, rounds: u64) -> Result<(), ResumeError> {
         let record = resume::extended(&self.record, self.machine.phase().label(), rounds)?;
         let record = self.take_reset(record).await?;

@@ -1,8 +1,7 @@
-//! The numerical side of an upload: surveyed as it arrives, vetted when it is whole, folded in one
-//! pass over all cores.
+//! Validates an upload and accumulates it. Statistics are computed while the upload arrives, checked once it
+//! is complete, and the values are then added in one parallel pass.
 //!
-//! Nothing is folded before everything was checked: an integer aggregate cannot be cleaned
-//! afterwards.
+//! Nothing is accumulated before all checks have passed, because a bad update cannot be removed from the sum.
 
 use crate::machine::Refusal;
 use algorithms::{
@@ -15,19 +14,20 @@ use proto::v1::{ElementType, RejectReason, UploadHeader};
 use rayon::prelude::*;
 use std::ops::Range;
 
-/// Elements that one thread takes at a time: 256 KiB of sum and payload together stay in its cache.
+/// The number of elements per parallel work item. Their sums and values fit in a 256 KiB cache.
 pub(super) const BLOCK: usize = 16 * 1024;
-/// Scalars with which one thread is done before others are awake.
+/// The length up to which one thread finishes sooner than others can wake up.
 const FEW: usize = 16 * BLOCK;
 
-/// The expected form of an upload.
+/// The requirements that an upload must meet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Form<'a> {
     /// Names and lengths of the vectors, in order.
     pub(crate) shapes: &'a [(&'static str, usize)],
-    /// Folds that accumulate them.
+    /// The accumulations that read these vectors.
     pub(crate) folds: &'a [Fold],
-    /// Largest L2 norm of a vector; not of buffers, which no step moves.
+    /// The largest allowed L2 norm of a vector. Model buffers are exempt, because the optimiser does not
+    /// update them.
     pub(crate) max_norm: Option<f64>,
     /// The learning rate that was assigned.
     pub(crate) lr: f32,
@@ -35,7 +35,7 @@ pub(crate) struct Form<'a> {
     pub(crate) element: ElementType,
 }
 
-/// Checks everything that a header can tell, before any byte is received or allocated.
+/// Validates an upload's header before any payload is received or allocated.
 pub(crate) fn vet_header(header: &UploadHeader, form: &Form<'_>) -> Result<UploadFacts, Refusal> {
     let names: Vec<&str> = header.vectors.iter().map(|vector| vector.name.as_str()).collect();
     let expected: Vec<&str> = form.shapes.iter().map(|(name, _)| *name).collect();
@@ -71,30 +71,30 @@ pub(crate) fn vet_header(header: &UploadHeader, form: &Form<'_>) -> Result<Uploa
     Ok(UploadFacts { examples: header.examples, steps: header.steps, lr: header.lr })
 }
 
-/// Sums over a payload's vectors for vetting: gathered block by block while their bytes are still in the cache,
-/// in an order that does not depend on how they were cut.
+/// The statistics needed to validate a payload. They are computed block by block while the data is in the
+/// cache, and do not depend on chunk boundaries.
 #[derive(Debug)]
 pub(crate) struct Survey {
-    /// Scalars in each vector.
+    /// The length of each vector.
     lengths: Vec<usize>,
-    /// Vectors that were looked at from end to end, and the scalars of the next.
+    /// The number of fully scanned vectors. `within` is the number of scanned elements of the next.
     done: usize,
     within: usize,
-    /// Scalars that were looked at.
+    /// The total number of scanned elements.
     seen: usize,
     /// Sum of squares and largest magnitude of each vector.
     vectors: Vec<(f64, f32)>,
 }
 
 impl Survey {
-    /// Begins a survey of vectors of these lengths, which lie end to end.
+    /// Creates empty statistics for concatenated vectors of these lengths.
     pub(crate) fn new(lengths: impl Iterator<Item = usize>) -> Self {
         let lengths: Vec<usize> = lengths.collect();
         let vectors = vec![(0.0, 0.0); lengths.len()];
         Self { lengths, done: 0, within: 0, seen: 0, vectors }
     }
 
-    /// Surveys one vector that is there on all cores, with the result that it would have had on its way.
+    /// Scans a complete vector in parallel. The result equals that of scanning it incrementally.
     pub(crate) fn of(vector: &[f32]) -> Self {
         let mut survey = Self::new(std::iter::once(vector.len()));
         let parts: Vec<(f64, f32)> =
@@ -106,17 +106,18 @@ impl Survey {
         survey
     }
 
-    /// Scalars that were looked at.
+    /// Returns the total number of scanned elements.
     pub(super) fn seen(&self) -> usize {
         self.seen
     }
 
-    /// Looks at what is new among everything that has arrived, as far as blocks are whole.
+    /// Scans the new complete blocks in `arrived`, which holds everything received so far.
     pub(crate) fn extend(&mut self, arrived: &[f32]) {
         self.extend_from(0, arrived);
     }
 
-    /// Does the same with what has arrived from a scalar on that was not looked at, or was.
+    /// Like `extend`, for a slice that starts at element `start`. `start` must not exceed the number of
+    /// scanned elements.
     pub(super) fn extend_from(&mut self, start: usize, arrived: &[f32]) {
         while let Some(&length) = self.lengths.get(self.done) {
             let size = BLOCK.min(length - self.within);
@@ -134,13 +135,13 @@ impl Survey {
     }
 }
 
-/// The first value that is not finite, and its place.
+/// Returns the index and value of the first non-finite element.
 pub(crate) fn not_finite(values: &[f32]) -> Option<(usize, f32)> {
     values.iter().copied().enumerate().find(|(_, value)| !value.is_finite())
 }
 
-/// Checks the values of a whole payload: finite, within the norm, within the fixed-point range. `not_finite` finds the
-/// first that is not finite in a range.
+/// Checks that a complete payload is finite, within the norm limit and within the fixed-point range.
+/// `not_finite` finds the first non-finite element in a range.
 pub(crate) fn vet_values(
     survey: &Survey,
     form: &Form<'_>,
@@ -171,10 +172,10 @@ pub(crate) fn vet_values(
     Ok(())
 }
 
-/// Place of a vector among others that lie end to end.
+/// Returns the range of a named vector within a concatenated payload.
 ///
 /// # Panics
-/// Panics if it is not among them.
+/// Panics if `shapes` has no such vector.
 pub(super) fn place(shapes: &[(&str, usize)], name: &str) -> Range<usize> {
     let at = shapes.iter().position(|(known, _)| *known == name);
     let at = at.expect("a fold reads what its rule uploads");
@@ -182,16 +183,15 @@ pub(super) fn place(shapes: &[(&str, usize)], name: &str) -> Range<usize> {
     start..start + shapes[at].1
 }
 
-/// Folds a vetted payload, whose vectors of those names and lengths lie end to end, into every
-/// accumulator.
+/// Adds a validated payload to every accumulator. `values` is the concatenation of the vectors in `shapes`.
 ///
 /// # Panics
-/// If an accumulator reads a vector that is not among them, or `values` is shorter than all of them.
+/// Panics if an accumulator reads a vector that is not in `shapes`, or if `values` is too short.
 pub fn fold(accumulators: &mut [Accumulator], shapes: &[(&str, usize)], values: &[f32], facts: &UploadFacts) {
     fold_by(None, 1.0, accumulators, shapes, values, facts);
 }
 
-/// Folds a payload as [`fold`] does, each vector as much as the combiner lets it count, times `share`.
+/// Adds a payload like [`fold`], scaling each vector by the combiner's factor and by `share`.
 pub(crate) fn fold_by(
     combiner: Option<Combiner>,
     share: f64,
@@ -208,10 +208,10 @@ pub(crate) fn fold_by(
     }
 }
 
-/// Adds a vector to a sum as [`fold_into`] does, on all cores if it is long.
+/// Adds a vector to a sum like [`fold_into`], in parallel if the vector is long.
 ///
 /// # Panics
-/// If the lengths differ.
+/// Panics if the lengths differ.
 pub fn fold_vector(sum: &mut [i64], x: &[f32], scale: f64) {
     assert_eq!(sum.len(), x.len(), "fold: lengths differ");
     if sum.len() <= FEW {

@@ -1,4 +1,4 @@
-//! The schema of a run whose data only workers know: which runs ask for one, and what follows from the answers.
+//! Schema negotiation for data that only workers know: decides which runs need it, and merges the answers.
 
 use super::RunContext;
 use crate::{
@@ -12,8 +12,9 @@ use proto::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The record with which a run begins anew before its first round: without a model if all workers with its data can
-/// tell what they look like, and with the coordinator's own shape of them if one cannot. `None`: the record stays.
+/// Returns a new record for a run that has not started, or `None` if the record stays. The new record has no
+/// model if all workers with the data can describe it. If one cannot, the model is built from the
+/// coordinator's view of the data.
 pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Option<RunRecord> {
     let RunRecord { spec, state, round, is_given, number, .. } = record;
     let is_new = *state == Stored::Active {} && *round == 0;
@@ -36,7 +37,7 @@ pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Opti
     }
 }
 
-/// The record with the model that its specification makes here.
+/// Builds the run's model on the coordinator and stores it in the record.
 async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunRecord, String> {
     let host = Arc::clone(&parts.host);
     let store = Arc::clone(&parts.store);
@@ -52,8 +53,8 @@ async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunReco
     made.await.map_err(|error| error.to_string())?
 }
 
-/// The record with the one schema that fits all sites and the model that follows from it, and notes for people.
-/// `told` holds the answer of each worker.
+/// Merges the workers' descriptions in `told` into one schema. Returns the record with that schema and its
+/// model, and notes for the operator.
 pub(super) async fn agreed(
     parts: &RunContext,
     record: &RunRecord,
@@ -66,12 +67,12 @@ pub(super) async fn agreed(
     let mut record = record.clone();
     (record.spec.data.schema, record.history.founders) = (Some(schema), founders);
     record.spec.check().map_err(|error| error.to_string())?;
-    // The schema says it, also to workers that do not know the key.
+    // The schema now holds this setting, and older workers do not know the key.
     record.spec.data.predicts = None;
     Ok((with_model(parts, record).await?, notes))
 }
 
-/// The line of the run's log for a schema that these sites have agreed on.
+/// Returns the log event for a schema that these sites have agreed on.
 pub(super) fn event(schema: &Schema, sites: Vec<String>, notes: Vec<String>) -> RunEvent {
     let columns = schema.columns();
     let inputs = schema.inputs();
@@ -80,7 +81,7 @@ pub(super) fn event(schema: &Schema, sites: Vec<String>, notes: Vec<String>) -> 
     RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes }
 }
 
-/// One schema of what workers tell. What one tells that cannot be used costs that worker its word, and nobody else.
+/// Merges the descriptions into one schema. An invalid description is skipped without affecting the others.
 fn merge(told: BTreeMap<String, String>) -> Result<Agreed, String> {
     let mut sites = Vec::new();
     let mut unusable = Vec::new();

@@ -15,11 +15,11 @@ use proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time for a worker's first answer, which needs no decision of its owner.
+/// The timeout for a worker's first answer, which does not need its owner's decision.
 const ANSWER_MS: Millis = 10_000;
-/// Workers that a run's summary names in each group.
+/// The most workers that a run's summary names in each group.
 const NAMED: usize = 10;
-/// Characters that are kept of a worker's reason.
+/// The most characters kept from a worker's reason.
 const DETAIL_CHARS: usize = 512;
 
 /// The answers of the workers that were offered a run.
@@ -31,15 +31,15 @@ pub(super) struct Approvals {
     answers: BTreeMap<String, Answer>,
     /// Workers that have accepted in their current session.
     accepted: BTreeSet<String>,
-    /// Workers whose owners have not decided. An index of `answers`, since summaries are made often.
+    /// Workers whose owners have not decided. Derived from `answers`, to keep the frequent summaries cheap.
     pending: BTreeSet<String>,
-    /// Workers that have refused. Also an index of `answers`.
+    /// Workers that have refused. Also derived from `answers`.
     refused: BTreeSet<String>,
     /// Undecided workers, and the time until which the start waits for each.
     awaited: BTreeMap<String, Millis>,
     /// Whether no round has opened since the run was submitted or extended.
     is_starting: bool,
-    /// End of the owners' time, counted from the first pending answer.
+    /// The deadline for owners to decide, counted from the first pending answer.
     deadline: Option<Millis>,
     deadline_ms: Millis,
     rejoin_ms: Millis,
@@ -49,16 +49,16 @@ pub(super) struct Approvals {
 struct Answer {
     state: ApprovalState,
     detail: String,
-    /// Whether the worker's session has ended since.
+    /// Whether the worker has disconnected since this answer.
     is_away: bool,
 }
 
-/// What follows from an answer.
+/// The effect of a worker's answer.
 #[derive(Debug, PartialEq)]
 pub(super) struct Change {
-    /// Whether the worker joins the run. Otherwise it must not be in it.
+    /// Whether the worker joins the run. If false, it must leave the run.
     pub(super) is_accepted: bool,
-    /// A line for the run's log, unless the worker has repeated its last answer.
+    /// The event to log, or `None` if the worker repeated its last answer.
     pub(super) event: Option<RunEvent>,
 }
 
@@ -79,12 +79,12 @@ impl Approvals {
         }
     }
 
-    /// Notes that the specification or the signature may have changed.
+    /// Starts a new version of the offer, because the run file or the signature may have changed.
     pub(super) fn renew_offer(&mut self) {
         self.version += 1;
     }
 
-    /// Notes that a worker is offered the run, and returns the offer.
+    /// Records that a worker is offered the run, and returns the offer.
     pub(super) fn offer(&mut self, worker: &str, record: &RunRecord, now: Millis) -> RunOffer {
         self.answers.entry(worker.to_owned()).or_default().is_away = false;
         if !self.has_accepted(worker) {
@@ -95,7 +95,7 @@ impl Approvals {
         RunOffer { run: record.id.clone(), spec, signature: record.signature.clone(), version: self.version }
     }
 
-    /// Connected workers that were offered the run.
+    /// Returns the connected workers that were offered the run.
     pub(super) fn offered(&self) -> Vec<String> {
         self.answers.iter().filter(|(_, answer)| !answer.is_away).map(|(worker, _)| worker.clone()).collect()
     }
@@ -104,7 +104,7 @@ impl Approvals {
         self.accepted.contains(worker)
     }
 
-    /// Takes a worker's answer. Returns `None` if it is outdated or changes nothing.
+    /// Records a worker's answer. Returns `None` if it is outdated or changes nothing.
     pub(super) fn answer(&mut self, worker: &str, answer: &OfferAnswer, now: Millis) -> Option<Change> {
         let last =
             self.answers.get_mut(worker).filter(|last| !last.is_away && answer.version == self.version)?;
@@ -136,12 +136,13 @@ impl Approvals {
         (!(is_accepted && had_accepted)).then_some(Change { is_accepted, event })
     }
 
-    /// Notes a new session, in which the worker must accept again: its configuration may have changed.
+    /// Records a new session. The worker must accept again, because its configuration may have changed.
     pub(super) fn reconnected(&mut self, worker: &str) {
         self.accepted.remove(worker);
     }
 
-    /// Notes the end of a worker's session. An undecided worker is still waited for as long as a restart may take.
+    /// Records that a worker disconnected. The run still waits for an undecided worker until the rejoin
+    /// timeout.
     pub(super) fn left(&mut self, worker: &str, now: Millis) {
         self.accepted.remove(worker);
         if let Some(answer) = self.answers.get_mut(worker) {
@@ -171,7 +172,7 @@ impl Approvals {
         std::mem::replace(self, fresh).answers.into_keys().collect()
     }
 
-    /// A time until which the start of the run waits at least; `None` if it waits for no worker.
+    /// Returns a time until which the start of the run must wait, or `None` if it waits for no worker.
     pub(super) fn awaited_until(&mut self, phase: &Phase, now: Millis) -> Option<Millis> {
         if matches!(phase, Phase::Training | Phase::Closing | Phase::Committing) {
             self.is_starting = false;
@@ -182,8 +183,8 @@ impl Approvals {
         self.awaited.values().copied().find(|until| *until > now)
     }
 
-    /// Adds to a run's `reason` who is waited for and who has refused. While the start `is_held` for owners, the
-    /// other reasons for waiting do not apply.
+    /// Adds the pending and refused approvals to a run's status `reason`. If the start `is_held` for
+    /// approvals, other reasons for waiting are left out.
     pub(super) fn explain(&self, reason: String, is_held: bool) -> String {
         let mut parts = Vec::new();
         if !self.pending.is_empty() {
@@ -202,7 +203,7 @@ impl Approvals {
         parts.join("; ")
     }
 
-    /// The last answer of every worker.
+    /// Returns the last answer of every worker.
     pub(super) fn list(&self) -> Vec<WorkerApproval> {
         let entry = |(worker, answer): (&String, &Answer)| WorkerApproval {
             worker: worker.clone(),
@@ -213,8 +214,8 @@ impl Approvals {
     }
 }
 
-/// Whether a signature of `signed` may be stored with a run. For a run that has ended it may cover more rounds, so
-/// that workers accept an extension as soon as it begins.
+/// Returns whether a signature of `signed` may be stored with a run. For an ended run it may cover more
+/// rounds, so that workers accept an extension as soon as it starts.
 pub(super) fn can_sign(record: &RunRecord, signed: &RunSpec) -> bool {
     let rounds = if record.has_ended() { signed.rounds.max(record.spec.rounds) } else { record.spec.rounds };
     covers(signed, &RunSpec { rounds, ..record.spec.clone() })
@@ -239,7 +240,7 @@ mod tests {
         RunRecord::accepted(1, RunSpec::from_toml(text).unwrap())
     }
 
-    /// Offers the run to a worker and takes its answer.
+    /// Offers the run to a worker and records its answer.
     fn ask(approvals: &mut Approvals, worker: &str, state: ApprovalState, now: Millis) -> Option<Change> {
         let RunOffer { run, version, .. } = approvals.offer(worker, &record(), now);
         let detail = if state == Refused { "no\u{1b}[2J" } else { "" }.to_owned();

@@ -6,14 +6,14 @@ use proto::event::Asynchrony;
 use std::collections::BTreeMap;
 
 impl Buffered {
-    /// The scalars that a fold needs.
+    /// Returns the metadata needed to accumulate this update.
     pub fn fold_facts(&self) -> UploadFacts {
         UploadFacts { examples: self.facts.examples, steps: self.kept.steps, lr: self.kept.lr }
     }
 }
 
-/// Figures about a version's updates for its line of the metrics. `training` workers were at work when it was
-/// committed, after it had been open for `seconds`.
+/// Computes the staleness and throughput metrics of one model version. `training` is the number of workers
+/// that were training at the commit, and `seconds` is how long the version was open.
 pub fn asynchrony(updates: &[Buffered], training: usize, seconds: f64) -> Asynchrony {
     let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
     for update in updates {

@@ -1,4 +1,5 @@
-//! Work of a run that goes on beside its task, on blocking threads. Results come back as commands.
+//! Runs a run's commits, evaluations and clean-up on blocking threads. Results return to the actor as
+//! commands.
 
 use super::{Command, Shared, aggregator::Aggregator, commit::Job, metrics::Evaluated};
 use crate::{HostError, ModelHost, store::Store};
@@ -9,7 +10,7 @@ use tokio::{
     task::{JoinError, JoinSet},
 };
 
-/// Jobs under way, and the queue that takes their results.
+/// The running background jobs, and the queue for their results.
 #[derive(Debug)]
 pub(super) struct Background {
     jobs: JoinSet<()>,
@@ -17,22 +18,22 @@ pub(super) struct Background {
 }
 
 impl Background {
-    /// No jobs yet; results will go into this queue.
+    /// Creates an empty job set that sends its results to `results`.
     pub(super) fn new(results: mpsc::Sender<Command>) -> Self {
         Self { jobs: JoinSet::new(), results }
     }
 
-    /// The queue of the run's commands.
+    /// Returns a sender for the run's command queue.
     pub(super) fn commands(&self) -> mpsc::Sender<Command> {
         self.results.clone()
     }
 
-    /// Waits for the end of a job; an error is a panic in it. `None`: there are no jobs.
+    /// Waits for the next job to end. Returns an error if it panicked, or `None` if there are no jobs.
     pub(super) async fn next_end(&mut self) -> Option<Result<(), JoinError>> {
         self.jobs.join_next().await
     }
 
-    /// Commits a round; [`Command::Committed`] tells the result, unless the coordinator stops.
+    /// Starts a commit. The result arrives as [`Command::Committed`], unless the coordinator stops first.
     pub(super) fn commit(&mut self, round: u64, job: Job, aggregator: Aggregator) {
         let results = self.results.clone();
         self.jobs.spawn(async move {
@@ -46,7 +47,7 @@ impl Background {
         });
     }
 
-    /// Evaluates the model of a round and its averages; [`Command::Central`] tells the result.
+    /// Starts evaluating a round's model and its averages. The result arrives as [`Command::Central`].
     pub(super) fn evaluate(
         &mut self,
         host: Arc<dyn ModelHost>,
@@ -76,7 +77,7 @@ impl Background {
         });
     }
 
-    /// Removes files that no round needs.
+    /// Starts deleting the blob store's spare files.
     pub(super) fn remove_spare_files(&mut self, store: Arc<Store>) {
         self.jobs.spawn(async move {
             let shrunk = tokio::task::spawn_blocking(move || store.blobs().shrink());

@@ -1,12 +1,11 @@
-//! Memory for vectors of a run that is used again, upload after upload and round after round: fresh
-//! pages cost more than receiving into them does.
+//! A pool of vector buffers that a run reuses across uploads and rounds, because faulting in fresh pages
+//! costs more than receiving the data.
 //!
-//! Payloads, the loaded model and the mean share these few buffers. They go back to the system when no round
-//! is open.
+//! Payloads, the loaded model and the mean share the pool. It is freed when no round is open.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Vectors whose content nobody needs any more; at most as many as uploads are received at the same time.
+/// Spare buffers, at most as many as the number of concurrent uploads.
 #[derive(Debug)]
 pub(crate) struct Buffers {
     spare: Mutex<Vec<Vec<f32>>>,
@@ -14,17 +13,18 @@ pub(crate) struct Buffers {
 }
 
 impl Buffers {
-    /// Keeps at most so many.
+    /// Creates a pool that keeps at most `most` buffers.
     pub(crate) fn new(most: usize) -> Self {
         Self { spare: Mutex::default(), most }
     }
 
-    /// Whether it keeps one alone: the operator would rather have a round take longer than more memory.
+    /// Returns whether the pool holds only one buffer, which means that the operator prefers low memory use
+    /// to speed.
     pub(crate) fn is_scarce(&self) -> bool {
         self.most == 1
     }
 
-    /// A vector of that length, with any content.
+    /// Returns a buffer of this length with arbitrary contents.
     pub(crate) fn take(&self, length: usize) -> Vec<f32> {
         match self.spare().pop() {
             Some(mut used) if used.capacity() >= length => {
@@ -35,7 +35,7 @@ impl Buffers {
         }
     }
 
-    /// Hands a vector over for the next [`Self::take`].
+    /// Returns a buffer to the pool for a later [`Self::take`].
     pub(crate) fn give(&self, vector: Vec<f32>) {
         let mut spare = self.spare();
         if spare.len() < self.most {
@@ -43,7 +43,7 @@ impl Buffers {
         }
     }
 
-    /// Gives the memory back to the system.
+    /// Frees all spare buffers.
     pub(crate) fn clear(&self) {
         *self.spare() = Vec::new();
     }

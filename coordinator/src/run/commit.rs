@@ -1,5 +1,8 @@
-//! Closing a round durably: means, server rule, vectors to disk, record to the store. Runs on a
-//! blocking thread; a store that fails is tried again until it is mended, with nothing lost.
+//! Commits a round: finishes the aggregate, applies the server step, writes the new vectors and then the run
+//! record.
+//!
+//! A commit runs on a blocking thread. If the store fails, the commit retries until it works again, so
+//! nothing is lost.
 
 use super::{
     aggregate::BLOCK,
@@ -22,55 +25,55 @@ use proto::{digest::Digest, event::Metrics};
 use rayon::prelude::*;
 use std::sync::Arc;
 
-/// Everything that a commit needs.
+/// The inputs of a commit, apart from the aggregator.
 #[derive(Debug)]
 pub(crate) struct Job {
     pub(crate) context: BlockingContext,
-    /// Somebody who computes the server's step, where no formula says it.
+    /// The external process that computes the server step of a custom algorithm.
     pub(crate) server_step: Option<Arc<dyn ServerStep>>,
-    /// Facts that the server's rule may use.
+    /// The round metadata that the algorithm may use.
     pub(crate) facts: RoundFacts,
-    /// Number of workers that were ever in a draw, with this round's newcomers.
+    /// The number of workers that have ever been candidates for a cohort, including this round.
     pub(crate) population: usize,
-    /// Counted updates, in order of names.
+    /// The accepted updates, in name order.
     pub(crate) counted: Vec<Counted>,
-    /// Cost of the release in a private run.
+    /// The privacy cost of the release, in a private run.
     pub(crate) payment: Option<Payment>,
-    /// Record of the run, which the commit takes to the next round.
+    /// The run record, which the commit advances to the next round.
     pub(crate) record: RunRecord,
-    /// Lines of the log that are written with the record.
+    /// The log events to write together with the record.
     pub(crate) events: Vec<StoredEvent>,
     pub(crate) metrics: Metrics,
 }
 
-/// A committed round.
+/// The result of a successful commit.
 #[derive(Debug)]
 pub(crate) struct Done {
     pub(crate) record: RunRecord,
     pub(crate) metrics: Metrics,
     pub(crate) model: Vector,
-    /// Averages of the model that there are so far.
+    /// The running averages of the model that exist so far.
     pub(crate) averages: Vec<(Average, Vector)>,
     /// The finished aggregator, whose memory the next round may reuse.
     pub(crate) aggregator: Aggregator,
-    /// Reason why the privacy budget has no room for another round.
+    /// Set if the privacy budget does not allow another round, with the reason.
     pub(crate) last: Option<String>,
 }
 
-/// A round that was not released. Nothing was written of it.
+/// The reason why a round was not committed. The stored record is unchanged.
 #[derive(Debug)]
 pub(crate) struct Refused {
-    /// Whether the privacy budget has no room for it; otherwise its means cannot be made.
+    /// True if the round would exceed the privacy budget, and false if aggregation or the server step failed.
     pub(crate) spent: bool,
-    /// Reason, in words for an operator.
+    /// The explanation for the operator.
     pub(crate) reason: String,
-    /// Lines of the log that were to be written with it.
+    /// The log events that would have been written with the round.
     pub(crate) events: Vec<StoredEvent>,
 }
 
 impl Job {
-    /// Computes and writes; `None` when the coordinator stops before the disk could take it (the
-    /// round is then done again from the last commit).
+    /// Performs the commit. Returns `None` if the coordinator shuts down before it is durable. The round is
+    /// then repeated after the restart.
     pub(crate) fn run(mut self, mut aggregator: Aggregator) -> Option<Result<Done, Refused>> {
         let aggregate =
             match aggregator.finish(&self.counted, &mut self.record, &mut self.metrics, &self.context)? {
@@ -110,7 +113,8 @@ impl Job {
         Some(Ok(Done { record, metrics, model, averages, aggregator, last }))
     }
 
-    /// Lets somebody compute the server's step, where no formula says it. `None` when the coordinator stops.
+    /// Runs the external server step of a custom algorithm, if it has one. Returns `None` if the coordinator
+    /// shuts down first.
     fn step_beside(&self, server: &Vectors, means: &mut Vectors) -> Option<Result<(), String>> {
         let Some(program) = self.context.shared.spec.algorithm.program() else { return Some(Ok(())) };
         let step = self.server_step.as_deref();
@@ -122,8 +126,8 @@ impl Job {
         (moved.is_ok() || waits()).then_some(moved.map_err(|error| error.to_string()))
     }
 
-    /// Closes the round by these means, or by those that have moved the model; the new vectors are on the disk when the
-    /// record names them. `None` when the coordinator stops.
+    /// Applies `means`, or nothing if the model is already updated, then stores the new vectors and updates
+    /// the record in memory. Returns `None` if the coordinator shuts down first.
     fn close(&mut self, server: &mut Vectors, means: Option<&Vectors>) -> Option<()> {
         let closing = Closing {
             algorithm: self.context.shared.algorithm.as_ref(),
@@ -144,7 +148,7 @@ impl Job {
         Refused { spent, reason, events: self.events }
     }
 
-    /// The record, and in a private run its payment, in one transaction.
+    /// Writes the record, and a private run's ledger entry, in one transaction.
     fn save(&self) -> Result<(Release, Metrics), StoreError> {
         let mut metrics = self.metrics.clone();
         let release = if let Some(payment) = &self.payment {
@@ -166,14 +170,15 @@ impl Job {
     }
 }
 
-/// Moves a model by the mean of an accumulator, part after part on all cores. `None` if nothing was counted.
+/// Applies an accumulator's mean to the model in parallel slices. Returns `None` if the accumulator holds no
+/// update.
 fn move_by_parts(
     algorithm: &dyn Algorithm,
     facts: &RoundFacts,
     accumulator: &mut Accumulator,
     model: &mut [f32],
 ) -> Option<()> {
-    /// Scalars of model, mean and sum that stay in a core's cache.
+    /// The slice length at which model, mean and sum stay in a core's cache.
     const PART: usize = 2 * BLOCK;
     let name = accumulator.fold().into;
     let (sum, unit) = accumulator.drain()?;

@@ -1,16 +1,16 @@
-//! What waits while a round is being committed.
+//! Defers writes and uploads while a round is being committed.
 
 use super::Contribution;
 use crate::machine::Decision;
 use tokio::sync::oneshot;
 
-/// The record on disk belongs to the commit job while it runs: what else would be written waits for its end.
+/// Marks the stored record as owned by a running commit. Other writes wait until the commit ends.
 #[derive(Debug, Default)]
 pub(super) struct CommitLock {
     pub(super) is_taken: bool,
     /// Whether the record has to be written after the commit.
     pub(super) persist_due: bool,
-    /// Updates that came during a commit, in a run without rounds.
+    /// Updates of an asynchronous run that arrived during the commit.
     pub(super) held: Vec<HeldUpload>,
 }
 

@@ -1,4 +1,4 @@
-//! Facts about a run that only people look at: its summary, its workers' progress, and rejections by reason.
+//! The status of a run that is shown to operators: its summary, worker progress and rejection counts.
 
 use super::{Look, approvals::Approvals};
 use crate::{
@@ -14,30 +14,30 @@ use proto::{
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// A run as operators and pages see it. Nothing that the run does depends on it.
+/// The status for operator commands and the dashboard. It never affects training.
 #[derive(Debug)]
 pub(super) struct RunDisplay {
     summary: watch::Sender<RunSummary>,
-    /// Last words of each worker about its part of the round.
+    /// Each worker's latest progress report, formatted for display.
     progress: BTreeMap<String, String>,
     /// Connected workers that cannot take part, and why.
     unfit: BTreeMap<String, String>,
-    /// Number of refused updates by reason, since the coordinator started.
+    /// The number of rejected updates by reason, since the coordinator started.
     rejections: BTreeMap<String, u64>,
-    /// Start of the newest commit, by the coordinator's clock.
+    /// The start time of the latest commit, on the coordinator's clock.
     commit_began: u64,
     commit_seconds: Option<f64>,
-    /// Rounds that changed nothing since the coordinator started, in a secure run.
+    /// The number of void rounds since the coordinator started. `None` unless the run is secure.
     void_rounds: Option<u64>,
     open: OpenUpdates,
 }
 
-/// Workers whose updates the open round has: none of them counts if it is void.
+/// The workers with an accepted update in the open round. If the round is void, these updates do not count.
 #[derive(Debug, Default)]
 struct OpenUpdates(Vec<String>);
 
 impl OpenUpdates {
-    /// Follows an event; gives the workers whose updates are void by it.
+    /// Processes an event. Returns the workers whose updates it voids.
     fn follow(&mut self, event: &RunEvent) -> Vec<String> {
         match event {
             RunEvent::UpdateApplied { worker, .. } => self.0.push(worker.clone()),
@@ -50,7 +50,7 @@ impl OpenUpdates {
 }
 
 impl RunDisplay {
-    /// The display of a run of which nothing has happened yet.
+    /// Creates the initial status of a run.
     pub(super) fn new(record: &RunRecord, machine: &Machine) -> Self {
         let unfit = BTreeMap::new();
         let summary = watch::Sender::new(view::summary(record, machine, &unfit));
@@ -66,17 +66,17 @@ impl RunDisplay {
         }
     }
 
-    /// The newest summary.
+    /// Returns the latest summary.
     pub(super) fn summary(&self) -> RunSummary {
         self.summary.borrow().clone()
     }
 
-    /// Follows the summary.
+    /// Subscribes to changes of the summary.
     pub(super) fn subscribe(&self) -> watch::Receiver<RunSummary> {
         self.summary.subscribe()
     }
 
-    /// Makes the summary anew, and tells its readers if it has changed.
+    /// Recomputes the summary, and notifies subscribers if it has changed.
     pub(super) fn refresh(&self, record: &RunRecord, machine: &Machine, approvals: &Approvals) {
         let mut summary = view::summary(record, machine, &self.unfit);
         if !record.has_ended() {
@@ -90,7 +90,7 @@ impl RunDisplay {
         });
     }
 
-    /// Notes that a connected worker cannot take part, and why, or that this is over.
+    /// Records why a connected worker cannot take part, or clears the entry if `why` is `None`.
     pub(super) fn note_unfit(&mut self, worker: &str, why: Option<String>) {
         match why {
             Some(why) => drop(self.unfit.insert(worker.to_owned(), why)),
@@ -98,22 +98,22 @@ impl RunDisplay {
         }
     }
 
-    /// Notes all connected workers that cannot take part, and why.
+    /// Replaces the list of connected workers that cannot take part.
     pub(super) fn set_unfit(&mut self, unfit: BTreeMap<String, String>) {
         self.unfit = unfit;
     }
 
-    /// Notes how far a worker is.
+    /// Records a worker's progress.
     pub(super) fn note_progress(&mut self, worker: &str, progress: &Progress) {
         self.progress.insert(worker.to_owned(), view::progress(progress));
     }
 
-    /// Forgets how far workers were, at the end of a round.
+    /// Clears all progress reports at the end of a round.
     pub(super) fn forget_progress(&mut self) {
         self.progress.clear();
     }
 
-    /// Counts a rejection or a void round, if the event is one; gives the workers whose updates are void by it.
+    /// Counts the event if it is a rejection or a void round. Returns the workers whose updates it voids.
     pub(super) fn count(&mut self, event: &RunEvent) -> Vec<String> {
         match event {
             RunEvent::UpdateRejected { reason, .. } => {
@@ -125,17 +125,17 @@ impl RunDisplay {
         self.open.follow(event)
     }
 
-    /// Notes that a commit begins.
+    /// Records the start of a commit.
     pub(super) fn begin_commit(&mut self, now: u64) {
         self.commit_began = now;
     }
 
-    /// Notes that the disk has the round.
+    /// Records the end of a commit.
     pub(super) fn end_commit(&mut self, now: u64) {
         self.commit_seconds = Some(now.saturating_sub(self.commit_began) as f64 / 1_000.0);
     }
 
-    /// Everything about the run, for operators. A cohort that is `hidden` is not named.
+    /// Returns the full status for operators. If `hidden`, the cohort is left out.
     pub(super) fn detail(
         &self,
         record: &RunRecord,
@@ -155,7 +155,7 @@ impl RunDisplay {
         detail
     }
 
-    /// The present round, for a page. A cohort that is `hidden` is not named.
+    /// Returns the current round's status for the dashboard. If `hidden`, the cohort's names are left out.
     pub(super) fn look(&self, machine: &Machine, clock: Clock, hidden: bool) -> Look {
         Look {
             cohort: view::cohort(machine, &self.progress, clock, hidden),

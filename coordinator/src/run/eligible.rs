@@ -1,4 +1,4 @@
-//! The choice of workers that can take part in a run: its needs against what workers say of themselves.
+//! Decides which workers can take part in a run, by comparing its requirements with what each worker offers.
 
 use super::Shared;
 use crate::fleet::Offers;
@@ -7,13 +7,13 @@ use proto::spec::{ExternalModel, ModelSpec, RunSpec, SpecError};
 /// Why a worker cannot take part in a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Unfit {
-    /// The run's data or model are not its: it is for others.
+    /// The worker does not have the run's data or model, or is excluded from the run.
     Stranger,
-    /// It has them, but lacks something that the run asks for besides.
+    /// The worker has the data and model, but misses another requirement, as the message explains.
     Lacks(String),
 }
 
-/// Whether a worker that offers this can train the run.
+/// Checks whether a worker with these offers can train the run.
 pub(crate) fn fits(run: &Shared, worker: &str, offers: &Offers) -> Result<(), Unfit> {
     if run.without.contains(worker) {
         return Err(Unfit::Stranger);
@@ -52,10 +52,10 @@ pub(crate) fn fits(run: &Shared, worker: &str, offers: &Offers) -> Result<(), Un
     }
 }
 
-/// Refuses a worker behind a relay where that would break the run's promise.
+/// Rejects a worker behind a relay if the relay would break the run's privacy or security guarantee.
 ///
 /// # Errors
-/// Says what the run promises, and what to do.
+/// The error explains the conflict and how to resolve it.
 pub(crate) fn check_relay(spec: &RunSpec, offers: &Offers) -> Result<(), SpecError> {
     let is_relayed = offers.capabilities.iter().any(|capability| capability == proto::RELAYED);
     if is_relayed && spec.secure.is_some() {
@@ -71,10 +71,11 @@ pub(crate) fn check_relay(spec: &RunSpec, offers: &Offers) -> Result<(), SpecErr
     Err(SpecError::new("privacy.mechanism", detail))
 }
 
-/// A worker that answers for whatever model a run names.
+/// The model name with which a worker offers to train any model.
 const ANY: &str = "*";
 
-/// Whether a worker's model of that name can train the run; `None` if it offers no such model.
+/// Checks whether a worker's custom model can train the run. Returns `None` if the worker offers no model of
+/// that name.
 pub(crate) fn trains(
     spec: &RunSpec,
     model: &ExternalModel,

@@ -1,4 +1,4 @@
-//! The end of a run: what its record keeps, what its log says, and what workers hear.
+//! Maps a run's outcome to its stored state, its last log event and the message for workers.
 
 use crate::{
     machine::End,
@@ -10,21 +10,21 @@ use proto::{
     v1::AbandonReason,
 };
 
-/// The last words about a run.
+/// The stored state, log event and worker message for a run that has ended.
 #[derive(Debug)]
 pub(super) struct Ending {
-    /// State that is stored.
+    /// The state to store in the run record.
     pub(super) state: Stored,
-    /// Event for the log.
+    /// The event to log.
     pub(super) event: RunEvent,
-    /// Reason that workers hear.
+    /// The reason that is sent to workers.
     pub(super) reason: AbandonReason,
 }
 
 impl Ending {
-    /// The words for an end after the last round in the record.
+    /// Describes a run that ends after the last round in `record`.
     pub(super) fn new(end: End, record: &RunRecord, best: Option<BestRound>) -> Self {
-        // A run that is cancelled or fails may have no model yet.
+        // Computed lazily, because a cancelled or failed run may have no model.
         let model_digest = || record.vectors[MODEL];
         let rounds = record.round;
         let finished = |reason: Option<String>| Self {

@@ -1,7 +1,8 @@
-//! Introductions in a run with secure aggregation: a worker shows its keys before it counts as there.
+//! The key exchange of a secure run. A worker sends its public keys before the state machine learns that it
+//! has joined.
 //!
-//! All who were asked are let in together: else the first one would meet the old keys of the others, and a round could open
-//! with those who are enough for it.
+//! All workers that were asked are admitted together. Otherwise the first would be grouped with the old keys
+//! of the others, and a round could open as soon as the minimum number had answered.
 
 use crate::{
     machine::{Machine, Millis, Rules},
@@ -11,28 +12,27 @@ use masks::Introduction;
 use proto::v1;
 use std::collections::BTreeSet;
 
-/// Time after which the others go on without a worker that does not introduce itself, unless half of a round's deadline is
-/// shorter.
+/// The timeout for a worker to send its keys. Capped at half the round's deadline.
 const INTRODUCTION: Millis = 10_000;
 
-/// Time that the workers of a run have to introduce themselves.
+/// Returns the key-exchange timeout of a run.
 pub(super) fn introduction_ms(rules: &Rules) -> Millis {
     INTRODUCTION.min(rules.deadline_ms / 2)
 }
 
-/// Introductions that are under way.
+/// The key exchanges in progress.
 #[derive(Debug, Default)]
 pub(super) struct Introductions {
-    /// Workers that were asked to introduce themselves, and for which the others wait.
+    /// Workers that were asked for their keys, and for which the others wait.
     greeting: BTreeSet<String>,
-    /// Workers that have not done so in time. They are let in when they do.
+    /// Workers that missed the timeout. They are admitted when their keys arrive.
     late: BTreeSet<String>,
-    /// Workers that have, and of which the machine does not know yet.
+    /// Workers that have sent their keys and are not yet admitted.
     ready: BTreeSet<String>,
 }
 
 impl Introductions {
-    /// Notes that a worker is asked; tells whether it is the first one for which the others wait.
+    /// Records a request to a worker. Returns whether no other request was pending.
     pub(super) fn ask(&mut self, worker: String) -> bool {
         let is_first = self.greeting.is_empty();
         self.late.remove(&worker);
@@ -40,38 +40,38 @@ impl Introductions {
         is_first
     }
 
-    /// Whether the others wait for an introduction.
+    /// Returns whether any request is pending.
     pub(super) fn is_waiting(&self) -> bool {
         !self.greeting.is_empty()
     }
 
-    /// Stops waiting for a worker's introduction; tells whether it was asked for one.
+    /// Stops waiting for a worker's keys. Returns whether they had been requested.
     pub(super) fn stop_asking(&mut self, worker: &str) -> bool {
         self.greeting.remove(worker) || self.late.remove(worker)
     }
 
-    /// Forgets a worker that will not introduce itself; tells whether it was asked.
+    /// Forgets a worker that will not send keys. Returns whether they had been requested.
     pub(super) fn dismiss(&mut self, worker: &str) -> bool {
         self.ready.remove(worker);
         self.stop_asking(worker)
     }
 
-    /// Stops waiting for the workers that are silent, and gives their names.
+    /// Stops waiting for the workers that have not answered, and returns their names.
     pub(super) fn expire(&mut self) -> BTreeSet<String> {
         let silent = std::mem::take(&mut self.greeting);
         self.late.extend(silent.iter().cloned());
         silent
     }
 
-    /// Takes the workers that are to be let in; `None` while somebody is waited for.
+    /// Takes the workers that are ready to be admitted. Returns `None` while a request is pending.
     pub(super) fn take_ready(&mut self) -> Option<BTreeSet<String>> {
         self.greeting.is_empty().then(|| std::mem::take(&mut self.ready))
     }
 
-    /// Takes a worker's keys into the record.
+    /// Validates a worker's keys and adds them to the record.
     ///
     /// # Errors
-    /// Says why the worker cannot take part with them.
+    /// Explains why the worker cannot take part with these keys.
     pub(super) fn accept(
         &mut self,
         worker: &str,

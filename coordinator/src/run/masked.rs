@@ -1,5 +1,5 @@
-//! Masked updates of a round as they come: added to one sum of integers that wrap around, and forgotten. What is sealed
-//! behind them is kept for the workers that help to take the masks off.
+//! Sums the masked updates of a round with wrapping integer arithmetic, without keeping single updates. The
+//! encrypted shares attached to each update are kept for the helpers that unmask the sum.
 
 use super::aggregate::BLOCK;
 use algorithms::ring::Integers;
@@ -8,73 +8,73 @@ use masks::{Circle, Masks, Objection, Receipt, Salt, Sealed, Sign, Width, Word, 
 use rayon::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Integers from which one thread takes masks at a time: each of them costs a seek in every key stream.
+/// The number of integers that one thread unmasks at a time. Each slice costs a seek in every key stream.
 const PART: usize = 256 * 1024;
 const HINT: &str =
     "most likely `secure.secret` is not the same; compare `starling worker fingerprint --secret` on both";
 
-/// Four-byte words in an integer of a masked update.
+/// Returns the number of 4-byte words per integer of a masked update.
 pub(crate) fn words_of(width: Width) -> usize {
     usize::from(width.bits()) / 32
 }
 
-/// A masked update, of the lengths that follow from the round's circle.
+/// A masked update whose length matches the round's masking group.
 #[derive(Debug)]
 pub(crate) struct MaskedUpdate {
     pub(crate) worker: String,
     pub(crate) round: u64,
-    /// Masked integers as words, and what is sealed behind them.
+    /// The masked integers followed by the encrypted shares, as raw 4-byte words.
     pub(crate) payload: Vec<f32>,
 }
 
-/// Updates of the open round.
+/// The masked updates of the open round.
 #[derive(Debug, Default)]
 pub struct MaskedUploads {
     pub(super) sum: Integers,
     /// Salts and tags, by the member's index.
     pub(super) receipts: BTreeMap<usize, Receipt>,
-    /// What each has sealed for the helpers.
+    /// The encrypted shares that each member attached for the helpers, by member index.
     pub(super) sealed: BTreeMap<usize, Vec<u8>>,
 }
 
-/// Updates that cannot be summed up.
+/// The reason why the masks of a set of updates do not cancel.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Misfit {
-    /// Explanation for people.
+    /// A human-readable explanation.
     pub reason: String,
-    /// The worker that is wrong, if it can be told.
+    /// The worker at fault, if it can be identified.
     pub worker: Option<String>,
 }
 
 /// Reason why an update is not added to the sum.
 #[derive(Debug, thiserror::Error)]
 pub enum UnfitUpdate {
-    /// Its worker is no member of the round.
+    /// The worker is not in the round's masking group.
     #[error("the worker is not in this round's circle")]
     Stranger,
-    /// The bytes behind its integers cannot be read.
+    /// The attached encrypted shares are malformed.
     #[error(transparent)]
     Sealed(#[from] Objection),
-    /// Its masks differ from those of these workers, who are most of its neighbours.
+    /// The update's masks do not match those of these workers, which are most of its neighbours.
     #[error("it masks differently from {}: {HINT}", .0.join(", "))]
     OtherMasks(Vec<String>),
 }
 
 impl MaskedUploads {
-    /// Adds an update, unless its masks differ from those of most others; then it says so.
+    /// Adds an update, or returns an error if its masks do not match those of most of its neighbours.
     pub(super) fn add(&mut self, circle: &Circle, mut update: MaskedUpdate) -> Result<(), UnfitUpdate> {
         let width = circle.terms().width;
         let behind = update.payload.split_off(circle.terms().length as usize * words_of(width));
         self.add_parts(circle, &update.worker, update.payload, bytemuck::cast_slice(&behind))
     }
 
-    /// The same for an update in two parts: the bytes of its integers, and what is sealed behind them.
+    /// Adds an update that is given as its masked integers and its encrypted shares.
     ///
     /// # Errors
-    /// If the worker masks differently from most others, or is none of the round's.
+    /// Fails if the worker is not in the group, or its masks do not match those of most of its neighbours.
     ///
     /// # Panics
-    /// Panics if integers of 32 bits come in words of another size.
+    /// Panics if 32-bit integers are passed in words of another size.
     pub fn add_parts<W: Pod>(
         &mut self,
         circle: &Circle,
@@ -92,7 +92,7 @@ impl MaskedUploads {
             ));
         }
         match (self.sum.is_empty(), circle.terms().width) {
-            // The first update is the sum, and needs no fresh pages.
+            // Reuse the first update's memory as the sum.
             (true, Width::Bits32) => self.sum = Integers::Narrow(bytemuck::cast_vec(integers)),
             (is_first, _) => {
                 if is_first {
@@ -106,7 +106,7 @@ impl MaskedUploads {
         Ok(())
     }
 
-    /// Masks that do not cancel, in a set that is complete.
+    /// Checks a complete set for masks that do not cancel.
     pub fn misfit(&self, circle: &Circle) -> Option<Misfit> {
         if let Some(index) = outlier(circle, &self.receipts) {
             let worker = circle.name(index).to_owned();
@@ -122,44 +122,44 @@ impl MaskedUploads {
         })
     }
 
-    /// Names of the workers whose updates are in.
+    /// Returns the names of the workers whose updates are in the sum.
     pub(super) fn workers(&self, circle: &Circle) -> Vec<String> {
         self.receipts.keys().map(|index| circle.name(*index).to_owned()).collect()
     }
 
-    /// Salts and tags, by the member's index.
+    /// Returns the salts and tags, by member index.
     pub fn receipts(&self) -> &BTreeMap<usize, Receipt> {
         &self.receipts
     }
 
-    /// Sum of the masked integers, from which masks are to be taken off.
+    /// Returns the sum, which is still masked.
     pub fn into_sum(self) -> Integers {
         self.sum
     }
 
-    /// Salts by the member's index.
+    /// Returns the salts, by member index.
     pub fn salts(&self) -> BTreeMap<usize, Salt> {
         self.receipts.iter().map(|(index, receipt)| (*index, receipt.salt)).collect()
     }
 
-    /// The updates' indices.
+    /// Returns the member indices of the updates in the sum.
     pub(super) fn set(&self) -> BTreeSet<usize> {
         self.receipts.keys().copied().collect()
     }
 
-    /// What is sealed behind each update.
+    /// Returns each update's encrypted shares, by member index.
     pub fn parts(&self, circle: &Circle) -> BTreeMap<usize, Sealed<'_>> {
         let read = self.sealed.iter().map(|(index, bytes)| (*index, Sealed::read(circle, bytes)));
         read.filter_map(|(index, sealed)| Some((index, sealed.ok()?))).collect()
     }
 
-    /// Bytes that are sealed behind all updates, end to end.
+    /// Returns the encrypted shares of all updates, concatenated.
     pub(super) fn all_sealed(&self) -> Vec<u8> {
         self.sealed.values().flatten().copied().collect()
     }
 
-    /// The same updates from the vectors of a store: their sum, and what is sealed behind them. `None`: lengths do not
-    /// fit.
+    /// Restores a set from its stored sum and encrypted shares. Returns `None` if their lengths do not match
+    /// the group.
     pub(super) fn restore(
         circle: &Circle,
         receipts: BTreeMap<usize, Receipt>,
@@ -178,7 +178,7 @@ impl MaskedUploads {
     }
 }
 
-/// The sum of no updates.
+/// Returns an all-zero sum.
 fn zeros(circle: &Circle) -> Integers {
     let length = circle.terms().length as usize;
     match circle.terms().width {
@@ -187,7 +187,7 @@ fn zeros(circle: &Circle) -> Integers {
     }
 }
 
-/// Adds as many integers, as they travel.
+/// Adds integers in wire format to a sum of the same length.
 fn add(sum: &mut Integers, integers: &[u8]) {
     match sum {
         Integers::Narrow(sum) => add_words(sum, integers),
@@ -200,7 +200,7 @@ fn add_words<W: Word + Send>(sum: &mut [W], integers: &[u8]) {
     parts.for_each(|(sum, integers)| W::combine(sum, integers, Sign::Plus));
 }
 
-/// Takes masks off a sum.
+/// Removes masks from a sum.
 pub fn unmask(sum: &mut Integers, masks: &Masks) {
     match sum {
         Integers::Narrow(sum) => unmask_words(sum, masks),
@@ -232,18 +232,18 @@ pub(crate) mod tests {
         }
     }
 
-    /// The worker `w{number}`, whose owner has that federation secret.
+    /// Returns the worker `w{number}` with this federation secret.
     pub(crate) fn participant(number: u8, federation: u8) -> Participant {
         let owner = Owner { least: 2, keys: BTreeMap::new(), is_closed: false };
         Participant::new(identity(number, federation), owner, Record::default())
     }
 
-    /// Secret of a worker's upload.
+    /// Returns the secret of a worker's upload.
     pub(crate) fn secret(number: u8) -> UploadSecret {
         UploadSecret([number + 51; 32])
     }
 
-    /// The circle of the workers `w0`, `w1` and so on.
+    /// Returns a masking group of the workers `w0`, `w1` and so on.
     pub(crate) fn circle(round: u64, members: u8) -> Circle {
         let introduce = |number| {
             let Identity { name, mask_key, vouching_key, .. } = identity(number, 0);
@@ -260,7 +260,7 @@ pub(crate) mod tests {
         Circle::new(terms, (0..members).map(introduce).collect()).unwrap()
     }
 
-    /// Bytes as a store gives them back.
+    /// Converts bytes to the form in which the store returns them.
     fn stored(bytes: &[u8]) -> Vec<f32> {
         bytemuck::pod_collect_to_vec(bytes)
     }

@@ -1,4 +1,4 @@
-//! Messages to workers that name vectors of the server, as functions of a run's record.
+//! Builds the job messages for workers, which refer to the server vectors in a run's record.
 
 use super::Shared;
 use crate::store::RunRecord;
@@ -8,8 +8,8 @@ use proto::{
     v1::{Assignment, EvaluationRequest, FirstWeightsRequest, VectorRef},
 };
 
-/// The order to train in a round. `committed` is the last round that counted the worker: it gets the vectors that
-/// the algorithm recalls from that time.
+/// Builds a training assignment. `committed` is the last round that included the worker. Some algorithms also
+/// send it the server vectors from that round.
 pub(super) fn assignment(
     shared: &Shared,
     record: &RunRecord,
@@ -45,14 +45,14 @@ pub(super) fn assignment(
     }
 }
 
-/// The request for initial weights, or for a description of the worker's data.
+/// Builds the request for initial weights, or for a description of the worker's data.
 pub(super) fn first_request(shared: &Shared) -> FirstWeightsRequest {
     FirstWeightsRequest { run: shared.id.clone(), spec: shared.spec_json.clone() }
 }
 
-/// The order to evaluate the newest model.
+/// Builds the request to evaluate the newest model.
 pub(super) fn evaluation_request(shared: &Shared, record: &RunRecord, round: u64) -> EvaluationRequest {
-    // Workers can make the model from this one, if the algorithm has it: it is shorter.
+    // If the algorithm has a compact form of the model, workers can download that instead.
     let packed = shared.algorithm.packed();
     let packed = packed.and_then(|name| Some(vector_ref(record, name, *record.vectors.get(name)?)));
     let buffers = record.vectors.get(BUFFERS);

@@ -1,18 +1,18 @@
-//! Lines of `metrics.jsonl` that wait for their evaluation, published in the order of rounds.
+//! Holds the records of `metrics.jsonl` until their evaluations finish, and releases them in round order.
 
 use crate::{host::Measured, machine::Findings};
 use algorithms::average::Average;
 use proto::event::Metrics;
 use std::collections::BTreeMap;
 
-/// Result of the coordinator's own evaluation of a round.
+/// The result of a round's central evaluation.
 #[derive(Debug)]
 pub(crate) struct Evaluated {
     pub(crate) model: Measured,
     pub(crate) averages: Vec<(Average, Measured)>,
 }
 
-/// Lines of metrics of rounds that are committed but not evaluated.
+/// The metrics of committed rounds whose evaluation is pending.
 #[derive(Debug, Default)]
 pub(crate) struct PendingMetrics(BTreeMap<u64, Line>);
 
@@ -21,18 +21,18 @@ struct Line {
     metrics: Metrics,
     central: bool,
     federated: bool,
-    /// Whether workers evaluate the round: named metrics are then theirs.
+    /// Whether the round has a federated evaluation, which then supplies the custom metrics.
     by_workers: bool,
 }
 
 impl PendingMetrics {
-    /// Adds the line of a committed round, and which evaluations it waits for.
+    /// Adds the metrics of a committed round, with the evaluations that they wait for.
     pub(crate) fn insert(&mut self, metrics: Metrics, central: bool, federated: bool) {
         let told = metrics.federated_loss.is_some() || !metrics.eval_metrics.is_empty();
         self.0.insert(metrics.round, Line { metrics, central, federated, by_workers: federated || told });
     }
 
-    /// Takes the coordinator's evaluation; `None`: it found nothing.
+    /// Records the central evaluation, or `None` if it gave no result.
     pub(crate) fn central(&mut self, round: u64, result: Option<Evaluated>) {
         let Some(line) = self.0.get_mut(&round) else { return };
         line.central = false;
@@ -47,19 +47,19 @@ impl PendingMetrics {
             .extend(averages.into_iter().map(|(which, found)| (which.name().to_owned(), found.scores())));
     }
 
-    /// Takes the workers' evaluation.
+    /// Records the federated evaluation.
     pub(crate) fn federated(&mut self, round: u64, found: Findings) {
         let Some(line) = self.0.get_mut(&round) else { return };
         line.federated = false;
         found.tell(&mut line.metrics);
     }
 
-    /// The line of a round, while it waits.
+    /// Returns the pending metrics of a round.
     pub(crate) fn line(&self, round: u64) -> Option<&Metrics> {
         self.0.get(&round).map(|line| &line.metrics)
     }
 
-    /// Takes the oldest line, if it waits for nothing.
+    /// Takes the oldest round's metrics if they are complete.
     pub(crate) fn pop(&mut self) -> Option<Metrics> {
         let first = self.0.first_entry()?;
         let line = first.get();
@@ -69,7 +69,7 @@ impl PendingMetrics {
         Some(first.remove().metrics)
     }
 
-    /// Whether nothing waits.
+    /// Returns whether no metrics are pending.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,4 +1,8 @@
-//! One run as a task: the actor that owns its machine, and the handle by which the services reach it.
+//! A run as an async task: the actor that owns its state machine, and the handle through which services reach
+//! it.
+//!
+//! An upload passes through these types: `Incoming` while it is received, `Arrived` when it is complete,
+//! `Delivery` once it is validated, and `Counted` once the state machine has accepted it.
 
 mod actor;
 pub(crate) mod aggregate;
@@ -76,56 +80,57 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-/// Commands that wait for one run's actor before senders have to.
+/// The capacity of a run's command queue. Senders wait when it is full.
 const QUEUE: usize = 1_024;
 
-/// Messages of the services to a run.
+/// A message to a run's actor.
 #[derive(Debug)]
 pub(crate) enum Command {
     /// An event for the machine.
     Machine(Event),
-    /// A connected worker cannot take part, and why; `None`: it is gone.
+    /// A connected worker cannot take part, for this reason. `None` means that it has disconnected.
     Unfit { worker: String, why: Option<String> },
-    /// Question whether a worker may upload.
+    /// Asks whether a worker may upload.
     Offer { worker: String, round: u64, reply: oneshot::Sender<Decision> },
-    /// A vetted payload.
+    /// A complete upload to aggregate.
     Deliver { upload: Box<Contribution>, reply: oneshot::Sender<Decision> },
-    /// Question whether a relay may send the sum of these workers' updates.
+    /// Asks whether a relay may upload the sum of these workers' updates.
     OfferSum { workers: Vec<String>, round: u64, reply: oneshot::Sender<Decision> },
     /// Keys of a worker in a run with secure aggregation.
     Introduced { worker: String, said: Box<Introduction> },
     /// A worker's answer to the offer of the run.
     OfferAnswered { worker: String, answer: OfferAnswer },
-    /// A new signature, and the specification that it signs. The answer is `None` if that is not the run's.
+    /// A new signature and the run file that it signs. The reply is `None` if that is not this run's file.
     Sign { signature: RunSignature, signed: Box<RunSpec>, reply: oneshot::Sender<Option<RunSummary>> },
-    /// A payload or header that failed vetting.
+    /// A payload or header that failed validation.
     Refuse { event: Event, reply: oneshot::Sender<Decision> },
-    /// The model that the run begins with, from the worker that was asked. Without an answer the store failed, and
-    /// it is to be sent again.
+    /// The initial model, from the worker that was asked for it. If the store fails there is no reply, and
+    /// the worker sends it again.
     Begin { worker: String, model: Box<FirstModel>, reply: oneshot::Sender<Decision> },
     /// An operator's command.
     Control { command: machine::Command, reply: oneshot::Sender<RunSummary> },
-    /// More rounds, if the run is finished; else why not.
+    /// Adds rounds to a finished run.
     Extend { rounds: u64, reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
-    /// Another try, if the run has failed; else why not.
+    /// Resumes a failed run.
     Revive { reply: oneshot::Sender<Result<RunSummary, ResumeError>> },
-    /// Every worker is to begin with an empty client state, and why. `is_restored`: the run was set back.
+    /// Resets every worker's client state. `is_restored` means that the run was restored from an older copy.
     ResetStates { reason: String, is_restored: bool },
-    /// Another run has taken this one's place. False: what was written last is not on the disk yet.
+    /// Marks this run as replaced by a retrained one. The reply is false while the run is still active or
+    /// committing.
     GiveWay { to: Successor, reply: oneshot::Sender<bool> },
-    /// Question for everything about the run.
+    /// Asks for the run's full status.
     Show { reply: oneshot::Sender<RunDetail> },
-    /// Question for the little that a page tells of the present round, and for rejections by reason.
+    /// Asks for the dashboard's view of the current round, and for rejection counts.
     Look { reply: oneshot::Sender<Look> },
     /// Progress of a worker in its round.
     Progress { worker: String, progress: Progress },
     /// The central evaluation of a round is done.
     Central { round: u64, result: Result<Option<metrics::Evaluated>, String> },
-    /// The disk has the round.
+    /// A commit has ended.
     Committed(Box<(u64, Result<commit::Done, commit::Refused>)>),
 }
 
-/// The verdict among the actions with which the machine has answered an update.
+/// Returns the decision in the machine's response to an upload.
 fn decision_in(actions: &[Action]) -> Decision {
     actions
         .iter()
@@ -136,29 +141,29 @@ fn decision_in(actions: &[Action]) -> Decision {
         .expect("the machine answers every update")
 }
 
-/// The part of a run's page that only its task knows.
+/// The part of a run's dashboard page that only its actor knows.
 #[derive(Debug)]
 pub(crate) struct Look {
     pub(crate) cohort: Cohort,
-    /// Refused updates by reason, since the coordinator started.
+    /// The number of rejected updates by reason, since the coordinator started.
     pub(crate) rejections: BTreeMap<String, u64>,
-    /// Seconds of the newest commit.
+    /// The duration of the latest commit in seconds.
     pub(crate) commit_seconds: Option<f64>,
-    /// Rounds that changed nothing since the coordinator started, in a secure run.
+    /// The number of void rounds since the coordinator started. `None` unless the run is secure.
     pub(crate) void_rounds: Option<u64>,
 }
 
-/// A run that has taken the place of another one, in which a worker was counted.
+/// A retrained run that replaces another one in order to remove a worker.
 #[derive(Debug, Clone)]
 pub(crate) struct Successor {
-    /// Its id.
+    /// The new run's id.
     pub(crate) run: String,
-    /// Digest of its model, hexadecimal.
+    /// The hexadecimal digest of the new run's model.
     pub(crate) model_digest: String,
     pub(crate) replaced: Replaced,
 }
 
-/// A vetted payload and its scalars.
+/// An update that has passed validation, with its metadata.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) worker: String,
@@ -168,7 +173,7 @@ pub(crate) struct Delivery {
     pub(crate) payload: Payload,
 }
 
-/// An upload on its way.
+/// An upload that is still being received.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     receptacle: Receptacle,
@@ -176,32 +181,32 @@ pub(crate) struct Incoming {
     slot: OwnedSemaphorePermit,
 }
 
-/// An upload that has arrived whole.
+/// An upload that is complete but not yet validated.
 #[derive(Debug)]
 pub(crate) struct Arrived {
     pub(crate) payload: Payload,
     pub(crate) survey: Survey,
-    /// Place among the uploads that are received at the same time.
+    /// The permit that limits the number of concurrent uploads.
     pub(crate) slot: OwnedSemaphorePermit,
 }
 
 impl Incoming {
-    /// Bytes received: where the rest starts.
+    /// Returns the number of bytes received, which is the offset at which to resume.
     pub(crate) fn received(&self) -> u64 {
         self.receptacle.received()
     }
 
-    /// Whether every byte is there.
+    /// Returns whether all bytes have arrived.
     pub(crate) fn is_complete(&self) -> bool {
         self.receptacle.is_complete()
     }
 
-    /// Adds the next chunk; an error leaves the received part as it was.
+    /// Appends the next chunk. On error, the part already received is unchanged.
     pub(crate) fn push(&mut self, chunk: &Chunk) -> Result<(), ChunkError> {
         self.receptacle.push(chunk, &mut self.survey)
     }
 
-    /// Brings what has arrived to its place, if that is a file.
+    /// Writes buffered chunks to the spill file, if the upload has one.
     pub(crate) async fn settle(&mut self) -> io::Result<()> {
         match &mut self.receptacle {
             Receptacle::Memory(..) => Ok(()),
@@ -209,67 +214,67 @@ impl Incoming {
         }
     }
 
-    /// The upload, if all of it arrived and it is the announced one.
+    /// Finishes the upload, after checking its length and digest.
     pub(crate) fn finish(self) -> Result<Arrived, ChunkError> {
         let Self { receptacle, survey, slot } = self;
         Ok(Arrived { payload: receptacle.finish()?, survey, slot })
     }
 }
 
-/// An upload whose stream broke; the rest may follow.
+/// An interrupted upload that the worker may resume.
 #[derive(Debug)]
 pub(crate) struct Parked {
     round: u64,
     incoming: Incoming,
 }
 
-/// Facts of a run that follow from its record, and memory for its uploads: the services use both without asking the
-/// actor.
+/// The settings derived from a run's record, and the memory for its uploads. Services use both without going
+/// through the actor.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) id: String,
     pub(crate) spec: RunSpec,
-    /// The run file as workers get it.
+    /// The run file in the form that is sent to workers.
     spec_json: String,
     /// Workers that may not take part.
     without: BTreeSet<String>,
-    /// Id of the run whose place this one takes.
+    /// The id of the run that this one replaces.
     pub(crate) replaces: Option<String>,
     algorithm: Arc<dyn Algorithm>,
-    /// Scalars of the model.
+    /// The number of model parameters.
     pub(crate) length: usize,
     /// Names and lengths of the vectors in an upload, in order.
     pub(crate) upload: Vec<(&'static str, usize)>,
     /// Compression of uploads, if the run asks for it.
     pub(crate) packing: Option<Packing>,
-    /// The same vectors as they travel: names and four-byte words.
+    /// The names of the vectors on the wire, and their lengths in 4-byte words.
     pub(crate) wire: Vec<(&'static str, usize)>,
     pub(crate) folds: Vec<Fold>,
     pub(crate) bytes_up: AtomicU64,
     pub(crate) bytes_down: AtomicU64,
-    /// Uploads whose stream broke.
+    /// The number of interrupted uploads.
     broken_up: AtomicU64,
-    /// Downloads that ended early.
+    /// The number of interrupted downloads.
     pub(crate) broken_down: AtomicU64,
     pub(crate) buffers: Buffers,
     slots: Arc<Semaphore>,
-    /// Places among the payloads in memory.
+    /// Limits the number of payloads held in memory.
     in_memory: Arc<Semaphore>,
-    /// Folder for the payloads that have none; `None`: all are in memory.
+    /// The directory for payloads beyond that limit. `None` keeps all payloads in memory.
     spill_folder: Option<PathBuf>,
-    /// Whether its disk has failed: all payloads are in memory from then on.
+    /// Whether writing to that directory has failed. All later payloads then stay in memory.
     has_failed: AtomicBool,
-    /// Uploads that wait for a slot.
+    /// The number of uploads that wait for a slot.
     waiting: AtomicUsize,
     parked: Mutex<BTreeMap<String, Parked>>,
     pub(crate) privacy: PrivacyRules,
     pub(crate) circle: NewestCircle,
-    /// Rounds whose lines of metrics will not change any more.
+    /// The number of rounds whose metrics are final.
     pub(crate) told: AtomicU64,
 }
 
 impl Shared {
-    /// The facts that follow from a record.
+    /// Derives the settings from a run's record.
     fn new(record: &RunRecord, privacy: PrivacyRules, config: &Config) -> Result<Self, SpecError> {
         let algorithm = record.laid_out()?;
         let length = record.length as usize;
@@ -315,29 +320,29 @@ impl Shared {
             parked: Mutex::default(),
             privacy,
             circle: NewestCircle::default(),
-            // The newest line may still wait for its evaluation.
+            // The newest round's metrics may still wait for an evaluation.
             told: record.round.saturating_sub(1).into(),
         })
     }
 
-    /// Whether it is known what the run trains.
+    /// Returns whether the model's tensors are known.
     pub(crate) fn has_model(&self) -> bool {
         self.spec.external().is_none_or(|model| !model.tensors.is_empty())
     }
 
-    /// Four-byte words of an upload on its way.
+    /// Returns the size of an upload on the wire, in 4-byte words.
     pub(crate) fn words(&self) -> usize {
         self.wire.iter().map(|(_, words)| words).sum()
     }
 
-    /// Names and lengths of the sums of a round, in order.
+    /// Returns the names and lengths of a round's sums, in order.
     pub(crate) fn sums(&self) -> Vec<(&'static str, usize)> {
         let length = |fold: &Fold| self.upload.iter().find(|(name, _)| *name == fold.from);
         self.folds.iter().map(|fold| (fold.into, length(fold).map_or(0, |(_, length)| *length))).collect()
     }
 
-    /// A place to receive a payload into: the parked part of a broken transfer, or an empty one once a
-    /// slot is free. Parked parts give way to live ones.
+    /// Returns the partial upload with this digest, or an empty one once a slot is free. If no slot is free,
+    /// evicts an interrupted upload.
     pub(crate) async fn place(
         &self,
         worker: &str,
@@ -356,7 +361,7 @@ impl Shared {
             drop(evicted);
         }
         let slot = {
-            // A caller that gives up is no longer waiting.
+            // The guard also decrements the count if the caller is cancelled.
             let _waits = Waits::new(&self.waiting);
             Arc::clone(&self.slots).acquire_owned().await.expect("the semaphore is never closed")
         };
@@ -364,8 +369,8 @@ impl Shared {
         Incoming { receptacle, survey, slot }
     }
 
-    /// Bytes that a transfer must move in so much time. While others wait for its place, so many that it
-    /// could be done within a round.
+    /// Returns the minimum number of bytes that a transfer must move in `elapsed`. While other uploads wait
+    /// for a slot, the rate must suffice to finish within a round.
     pub(crate) fn pace(&self, elapsed: Duration) -> u64 {
         if self.waiting.load(Ordering::Relaxed) == 0 {
             return limits::PACE_BYTES;
@@ -375,7 +380,7 @@ impl Shared {
         limits::PACE_BYTES.max(share as u64)
     }
 
-    /// Keeps the received part of a broken transfer.
+    /// Keeps the received part of an interrupted upload.
     pub(crate) fn park(&self, worker: &str, round: u64, incoming: Incoming) {
         self.broken_up.fetch_add(1, Ordering::Relaxed);
         if incoming.received() > 0 {
@@ -383,7 +388,7 @@ impl Shared {
         }
     }
 
-    /// Transfers that broke off; `None` if that would tell who takes part.
+    /// Returns the numbers of interrupted transfers, or `None` if they could reveal who takes part.
     pub(crate) fn broken_transfers(&self) -> Option<BrokenTransfers> {
         (!self.privacy.hides_cohort()).then(|| BrokenTransfers {
             down: self.broken_down.load(Ordering::Relaxed),
@@ -391,14 +396,14 @@ impl Shared {
         })
     }
 
-    /// Keeps the memory of vectors that nobody else holds.
+    /// Returns vectors without other owners to the buffer pool.
     pub(crate) fn reuse(&self, vectors: impl IntoIterator<Item = Vector>) {
         for vector in vectors.into_iter().filter_map(|vector| Arc::try_unwrap(vector).ok()) {
             self.buffers.give(vector);
         }
     }
 
-    /// Forgets every parked part.
+    /// Discards all interrupted uploads.
     pub(crate) fn drop_parked(&self) {
         self.parked().clear();
     }
@@ -407,13 +412,13 @@ impl Shared {
         self.parked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes moved since the last call, down and up.
+    /// Returns and resets the numbers of bytes downloaded and uploaded.
     pub(crate) fn take_bytes(&self) -> (u64, u64) {
         (self.bytes_down.swap(0, Ordering::Relaxed), self.bytes_up.swap(0, Ordering::Relaxed))
     }
 }
 
-/// A caller that waits for a slot, counted until this is dropped.
+/// Counts a caller as waiting for an upload slot until it is dropped.
 struct Waits<'a>(&'a AtomicUsize);
 
 impl<'a> Waits<'a> {
@@ -429,7 +434,7 @@ impl Drop for Waits<'_> {
     }
 }
 
-/// A run, for the services.
+/// The handle through which services reach a run.
 #[derive(Debug, Clone)]
 pub(crate) struct RunHandle {
     pub(crate) shared: Arc<Shared>,
@@ -441,31 +446,31 @@ pub(crate) struct RunHandle {
 }
 
 impl RunHandle {
-    /// Tells whether the run has ended.
+    /// Returns whether the run has ended.
     pub(crate) fn has_ended(&self) -> bool {
         self.log.borrow().1
     }
 
-    /// Sends a command; false when the run's task is gone (the coordinator is stopping).
+    /// Sends a command. Returns false if the run's task has exited because the coordinator is stopping.
     pub(crate) async fn send(&self, command: Command) -> bool {
         self.commands.send(command).await.is_ok()
     }
 
-    /// Sends a command from a thread that may block: it is not dropped when many workers come at once.
+    /// Sends a command from a blocking thread, waiting for room so that it is not dropped under load.
     pub(crate) fn send_blocking(&self, command: Command) {
         if self.commands.blocking_send(command).is_err() {
             tracing::warn!(run = self.shared.id, "a command came while the coordinator stopped");
         }
     }
 
-    /// Sends a command if there is room; for senders that must not wait.
+    /// Sends a command without waiting, and drops it if the queue is full.
     pub(crate) fn try_send(&self, command: Command) {
         if let Err(error) = self.commands.try_send(command) {
             tracing::warn!(run = self.shared.id, %error, "a command was dropped");
         }
     }
 
-    /// Asks something that may stay without an answer, when the run has no time for it.
+    /// Sends a request on a best-effort basis. Returns `None` if the queue is full or the reply times out.
     pub(crate) async fn ask_if_idle<T>(
         &self,
         patience: Duration,
@@ -476,7 +481,7 @@ impl RunHandle {
         tokio::time::timeout(patience, answer).await.ok()?.ok()
     }
 
-    /// Sends a command that wants an answer.
+    /// Sends a request and waits for the reply.
     pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;

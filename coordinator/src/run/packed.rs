@@ -1,6 +1,6 @@
-//! Runs that compress their updates: the payload is words that are no numbers yet. They are received, checked by
-//! length, checksum and digest as ever, then unpacked on a blocking thread; what comes out is vetted as if it had
-//! arrived so.
+//! Allocates upload buffers and decompresses payloads. A compressed payload is checked by length, checksum
+//! and digest like any other. It is then decompressed on a blocking thread, and the result is validated as
+//! usual.
 
 use super::{
     Shared,
@@ -20,15 +20,15 @@ use std::{
 };
 
 impl Shared {
-    /// Type of the payload's elements.
+    /// Returns the element type that uploads must declare.
     pub(crate) fn element(&self) -> ElementType {
         if self.packing.is_some() { ElementType::Packed } else { ElementType::F32 }
     }
 
-    /// The place of an upload's payload, and its survey.
+    /// Allocates the destination of an upload's payload, and its statistics.
     pub(crate) fn receptacle(&self, announced: Digest) -> (Receptacle, Survey) {
         if self.packing.is_some() {
-            // Words are not surveyed.
+            // Compressed bytes have no meaningful statistics.
             let words = vec![0.0; self.words()];
             return (Receptacle::memory(words, announced), Survey::new(std::iter::empty()));
         }
@@ -44,7 +44,7 @@ impl Shared {
         (receptacle, self.survey())
     }
 
-    /// Keeps later payloads in memory, since the disk does not take them.
+    /// Records that a spill file failed, so that later payloads stay in memory.
     pub(crate) fn note_failure(&self, error: &io::Error) {
         tracing::warn!(run = self.id, %error, "an upload cannot be kept in a file; from now on all are in memory");
         self.has_failed.store(true, Ordering::Relaxed);
@@ -54,7 +54,7 @@ impl Shared {
         Survey::new(self.upload.iter().map(|(_, length)| *length))
     }
 
-    /// The vectors of an upload, surveyed, from a payload that is whole.
+    /// Decompresses a complete payload if the run uses compression. Returns the values and their statistics.
     pub(crate) async fn read(
         self: &Arc<Self>,
         payload: Payload,

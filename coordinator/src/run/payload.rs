@@ -1,9 +1,9 @@
-//! Payloads of uploads: one in memory, and of large models the others in files, so that a round needs the memory of one
-//! payload however many are on their way.
+//! Storage for upload payloads. For a large model, one payload is held in memory and the others are spilled
+//! to files, so memory use does not grow with the number of concurrent uploads.
 //!
-//! A file is written as the chunks arrive, after they were checked, and read once, when the whole was vetted and is
-//! folded. It has no name: it is gone when its upload is folded or given up, and when the process dies. What is folded
-//! that soon seldom reaches the disk.
+//! Chunks are checked and appended to the file as they arrive. The file is read once, when the validated
+//! payload is accumulated. It is unlinked, so it disappears with its upload or with the process. Such a
+//! short-lived file rarely leaves the page cache.
 
 use super::{
     aggregate::{BLOCK, Survey, fold_by, not_finite, place},
@@ -22,19 +22,19 @@ use rayon::prelude::*;
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path, sync::Arc};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Scalars that are written at a time: a thread that may wait for the disk costs little beside them.
+/// The number of elements per write. This is large enough to make the cost of a blocking thread negligible.
 const PART: usize = 16 * BLOCK;
 
-/// A payload that is whole.
+/// The values of a complete upload.
 #[derive(Debug)]
 pub(crate) enum Payload {
-    /// Vectors end to end, and their place among the payloads in memory, where these are counted.
+    /// The concatenated vectors in memory, with a permit if in-memory payloads are limited.
     Memory(Vec<f32>, Option<OwnedSemaphorePermit>),
-    /// The same in a file.
+    /// The concatenated vectors in a file.
     File(StoredPayload),
 }
 
-/// Vectors end to end in a file.
+/// A complete payload in a spill file.
 #[derive(Debug)]
 pub(crate) struct StoredPayload {
     file: Arc<File>,
@@ -48,10 +48,10 @@ impl From<Vec<f32>> for Payload {
 }
 
 impl Payload {
-    /// The values, in memory.
+    /// Returns the values, reading them into memory if necessary.
     ///
     /// # Errors
-    /// If the file cannot be read.
+    /// Fails if the file cannot be read.
     pub(crate) fn into_values(self) -> io::Result<Vec<f32>> {
         match self {
             Self::Memory(values, _) => Ok(values),
@@ -59,14 +59,15 @@ impl Payload {
         }
     }
 
-    /// Hands the memory over for the next payload, before its place there is free.
+    /// Returns the payload's memory to the pool, and only then releases its permit.
     pub(crate) fn give_to(self, buffers: &Buffers) {
         if let Self::Memory(values, _place) = self {
             buffers.give(values);
         }
     }
 
-    /// The first value in a range that is not finite, and its place there. What a file does not tell is not found.
+    /// Returns the first non-finite value in a range, and its offset in the range. Skips parts of a file that
+    /// cannot be read.
     pub(crate) fn not_finite(&self, range: Range<usize>) -> Option<(usize, f32)> {
         match self {
             Self::Memory(values, _) => not_finite(&values[range]),
@@ -77,10 +78,12 @@ impl Payload {
         }
     }
 
-    /// Folds the payload as [`fold_by`] does, which has the same bits from memory and from a file.
+    /// Accumulates the payload like [`fold_by`]. The result has the same bits whether it is in memory or in a
+    /// file.
     ///
     /// # Errors
-    /// If the file cannot be read. The accumulators are of no use then: a part of the payload may be in them.
+    /// Fails if the file cannot be read. The accumulators may then hold part of the payload and must be
+    /// discarded.
     pub(crate) fn fold(
         &self,
         combiner: Option<Combiner>,
@@ -90,7 +93,7 @@ impl Payload {
     ) -> io::Result<()> {
         match self {
             Self::Memory(values, _) => fold_by(combiner, 1.0, accumulators, shapes, values, facts),
-            // A combiner may weigh a vector by the whole of it.
+            // A combiner's factor can depend on the whole vector, so read it all.
             Self::File(stored) if combiner.is_some() => {
                 let values = stored.read(0..stored.length)?;
                 fold_by(combiner, 1.0, accumulators, shapes, &values, facts);
@@ -118,7 +121,7 @@ impl StoredPayload {
         self.file.read_exact_at(bytemuck::cast_slice_mut(values), start as u64 * 4)
     }
 
-    /// Adds the vector that begins at `start` to a sum, on all cores.
+    /// Adds the vector at element `start` to a sum, in parallel.
     fn fold(&self, start: usize, sum: &mut [i64], scale: f64) -> io::Result<()> {
         let blocks = sum.par_chunks_mut(BLOCK).enumerate();
         blocks.try_for_each_init(
@@ -133,22 +136,22 @@ impl StoredPayload {
     }
 }
 
-/// The place of a payload that is on its way.
+/// The destination of a payload that is being received.
 #[derive(Debug)]
 pub(crate) enum Receptacle {
-    /// Memory, and its place among the payloads there, where these are counted.
+    /// A buffer in memory, with a permit if in-memory payloads are limited.
     Memory(Assembler, Option<OwnedSemaphorePermit>),
-    /// A file.
+    /// A spill file.
     File(Spill),
 }
 
 impl Receptacle {
-    /// Memory that no other payload has to wait for.
+    /// Creates a destination in memory that does not count towards the limit.
     pub(crate) fn memory(values: Vec<f32>, announced: Digest) -> Self {
         Self::Memory(Assembler::filling(values, announced), None)
     }
 
-    /// Bytes received: where the rest starts.
+    /// Returns the number of bytes received, which is the offset at which to resume.
     pub(super) fn received(&self) -> u64 {
         match self {
             Self::Memory(assembler, _) => assembler.received(),
@@ -156,7 +159,7 @@ impl Receptacle {
         }
     }
 
-    /// Whether every byte is there.
+    /// Returns whether all bytes have arrived.
     pub(super) fn is_complete(&self) -> bool {
         match self {
             Self::Memory(assembler, _) => assembler.is_complete(),
@@ -164,7 +167,7 @@ impl Receptacle {
         }
     }
 
-    /// The announced digest.
+    /// Returns the digest that the upload's header announced.
     pub(super) fn announced(&self) -> Digest {
         match self {
             Self::Memory(assembler, _) => assembler.announced(),
@@ -172,7 +175,7 @@ impl Receptacle {
         }
     }
 
-    /// Adds the next chunk and surveys it; an error leaves the received part as it was.
+    /// Appends the next chunk and updates the statistics. On error, the part already received is unchanged.
     pub(super) fn push(&mut self, chunk: &Chunk, survey: &mut Survey) -> Result<(), ChunkError> {
         match self {
             Self::Memory(assembler, _) => {
@@ -187,7 +190,7 @@ impl Receptacle {
         Ok(())
     }
 
-    /// The payload, if all of it arrived, is the announced one and was settled.
+    /// Returns the payload after checking its length and digest. A spill file must have been flushed first.
     pub(super) fn finish(self) -> Result<Payload, ChunkError> {
         match self {
             Self::Memory(assembler, place) => Ok(Payload::Memory(assembler.finish()?, place)),
@@ -196,26 +199,26 @@ impl Receptacle {
     }
 }
 
-/// A payload on its way into a file. Its chunks are checked as an [`Assembler`] checks them.
+/// A payload that is being received into a file. Its chunks get the same checks as in an [`Assembler`].
 #[derive(Debug)]
 pub(crate) struct Spill {
     file: Arc<File>,
-    /// Bytes that are expected, and those that have arrived.
+    /// The expected size in bytes.
     length: u64,
     received: u64,
     hasher: blake3::Hasher,
     announced: Digest,
-    /// Scalars in the file.
+    /// The number of elements written to the file.
     start: usize,
-    /// Values that have arrived after those, then room for more.
+    /// The values received but not yet written, followed by spare room.
     rest: Vec<f32>,
 }
 
 impl Spill {
-    /// An empty file for `length` scalars, in a folder that is made if it is missing.
+    /// Creates an empty file for `length` elements, and its directory if necessary.
     ///
     /// # Errors
-    /// If no file can be made there.
+    /// Fails if the file cannot be created.
     pub(super) fn create(folder: &Path, length: usize, announced: Digest) -> io::Result<Self> {
         std::fs::create_dir_all(folder)?;
         Ok(Self {
@@ -265,15 +268,15 @@ impl Spill {
         Ok(StoredPayload { file: self.file, length: self.start })
     }
 
-    /// Values that have arrived whole and are not in the file.
+    /// Returns the complete values that are not yet written to the file.
     fn arrived(&self) -> &[f32] {
         &self.rest[..self.received as usize / 4 - self.start]
     }
 
-    /// Writes what was surveyed, once it is enough or the payload is complete.
+    /// Writes the scanned values to the file once there are enough, or the payload is complete.
     ///
     /// # Errors
-    /// If the disk does not take it. The payload is lost then.
+    /// Fails if the write fails. The payload is then lost.
     pub(super) async fn settle(&mut self, survey: &Survey) -> io::Result<()> {
         let ready = survey.seen() - self.start;
         if ready < PART && self.received < self.length {
@@ -308,7 +311,7 @@ mod tests {
     const FACTS: UploadFacts = UploadFacts { examples: 3, steps: 2, lr: 0.1 };
     const SHAPES: [(&str, usize); 2] = [("delta", 3 * PART + 5), ("steps", 7)];
 
-    /// A run of 100 parameters, each payload of which counts as a large one.
+    /// Returns a run with 100 parameters, configured so that every payload counts as large.
     fn run(folder: &Path) -> Shared {
         let text = "name='r'\nrounds=9\n[model]\nkind='flat'\nparameters=100\n[data]\nname='d'\n\
                     [algorithm]\nkind='fedavg'\n[local]\nsteps=1\n";
@@ -327,7 +330,7 @@ mod tests {
         matches!(incoming.receptacle, Receptacle::Memory(..))
     }
 
-    /// A payload that came in chunks which fit to nothing.
+    /// Receives a payload into a file, in chunks that are not aligned to elements or blocks.
     async fn stored(folder: &Path, values: &Arc<Vec<f32>>) -> Payload {
         let mut survey = Survey::new(SHAPES.iter().map(|(_, length)| *length));
         let digest = Digest::of_vector(values);

@@ -1,5 +1,5 @@
-//! Rules of private runs: what the log and the server's algorithm may know, what a release costs, and the noise that
-//! a commit adds to a sum. A run that promises nothing has the same rules, and they let everything through.
+//! The privacy policy of a run: what the log and the algorithm may learn, and what each release costs. For a
+//! run without differential privacy, the policy lets everything through.
 
 use crate::{
     machine::Facts,
@@ -10,61 +10,63 @@ use algorithms::RoundFacts;
 use proto::event::{Metrics, RunEvent};
 use std::sync::Arc;
 
-/// Rules by which a run keeps its promise of privacy, if it made one.
+/// Applies a run's privacy guarantee, if it has one.
 #[derive(Debug, Clone)]
 pub(crate) struct PrivacyRules(Option<Arc<PrivateAggregator>>);
 
 impl PrivacyRules {
-    /// The rules of a run with this aggregator; `None`: it promises nothing.
+    /// Creates the policy for this mechanism. `None` means that the run is not private.
     pub(crate) fn new(aggregator: Option<Arc<PrivateAggregator>>) -> Self {
         Self(aggregator)
     }
 
-    /// The aggregator of a run that has made a promise.
+    /// Returns the privacy mechanism of a private run.
     pub(crate) fn aggregator(&self) -> Option<&PrivateAggregator> {
         self.0.as_deref()
     }
 
-    /// The aggregator of a run whose updates go into a sum that gets noise here.
+    /// Returns the privacy mechanism if it sums the updates, that is, unless it is a local mechanism.
     pub(super) fn summing(&self) -> Option<&Arc<PrivateAggregator>> {
         self.0.as_ref().filter(|aggregator| aggregator.adds_noise())
     }
 
-    /// Whether who is in the cohort is a secret.
+    /// Returns whether the cohort must stay secret.
     pub(super) fn hides_cohort(&self) -> bool {
         self.0.as_ref().is_some_and(|aggregator| aggregator.hides_cohort())
     }
 
-    /// Takes out of an update's facts what nobody paid for.
+    /// Removes the loss and example count from a private run's update metadata, because the accounting does
+    /// not cover them.
     pub(super) fn redact_facts(&self, facts: Facts) -> Facts {
         if self.0.is_some() { Facts { train_loss: None, examples: 1, ..facts } } else { facts }
     }
 
-    /// The event as the log may have it, if it may.
+    /// Returns the event as it may be logged, or `None` if it must be withheld.
     pub(super) fn redact_event(&self, event: RunEvent) -> Option<RunEvent> {
         if self.hides_cohort() { redact(event) } else { Some(event) }
     }
 
-    /// Takes out of a round's metrics what would tell who took part.
+    /// Removes everything from a round's metrics that would reveal a secret cohort.
     pub(super) fn redact_metrics(&self, metrics: &mut Metrics) {
         if self.hides_cohort() {
             redact_metrics(metrics);
         }
     }
 
-    /// The facts of a round that the algorithm may know: none that would tell who took part.
+    /// Returns the round metadata that the algorithm may use without learning who took part.
     pub(super) fn round_facts(&self, facts: RoundFacts) -> RoundFacts {
         self.summing().map_or(facts, |aggregator| aggregator.round_facts())
     }
 
-    /// Payment for the commit of a round; one that releases nothing is free.
+    /// Returns the ledger charge for committing a round. Pass `is_free` for a round that releases nothing.
     pub(super) fn payment(&self, dataset: &str, round: u64, is_free: bool) -> Option<Payment> {
         let payment = payment(self.aggregator()?, dataset, round + 1);
         Some(Payment { event: payment.event.filter(|_| !is_free), ..payment })
     }
 }
 
-/// Payment for a release of a run. Rounds count from 1; round 0 stands for all that is paid before the first.
+/// Returns the ledger charge for one release. Rounds count from 1, and round 0 is the cost charged in
+/// advance.
 pub(crate) fn payment(aggregator: &PrivateAggregator, dataset: &str, round: u64) -> Payment {
     let spec = aggregator.spec();
     Payment {
@@ -78,7 +80,7 @@ pub(crate) fn payment(aggregator: &PrivateAggregator, dataset: &str, round: u64)
     }
 }
 
-/// Removes the secrets of a run that has ended: nothing will be released any more.
+/// Erases the secrets of a run that has ended and will release nothing more.
 pub(super) fn forget_secrets(record: &mut RunRecord) {
     record.opening = None;
     if let Some(state) = &mut record.privacy {

@@ -1,5 +1,5 @@
-//! Work that a coordinator left undone when it stopped between a commit and its announcement: what the log lacks of
-//! the last rounds, and the models to evaluate, so that the best round is that of an undisturbed run.
+//! Recovers from a stop between a commit and its announcement. Finds the events that the log lacks and the
+//! models that still need evaluation, so that the best round is the same as in an uninterrupted run.
 
 use crate::store::{RunRecord, Store, StoreError};
 use algorithms::{Vector, average::Average};
@@ -9,21 +9,21 @@ use proto::{
 };
 use std::ops::RangeInclusive;
 
-/// Events at the end of the log among which those of the last rounds are looked for.
+/// The number of events at the end of the log that are searched.
 const RECENT: usize = 4_096;
 
-/// Announcements of the last rounds, as far as they are on disk.
+/// What the store holds about the last committed rounds.
 #[derive(Debug)]
 pub(super) struct Announced {
     /// The event of the last commit, if the log lacks it.
     pub(super) missing_commit: Option<RunEvent>,
-    /// Stored lines of metrics, in order of rounds.
+    /// The stored metrics, in round order.
     pub(super) lines: Vec<Metrics>,
-    /// The newest round whose metrics the log has.
+    /// The newest round whose metrics are in the event log.
     pub(super) newest: Option<u64>,
 }
 
-/// Reads what was announced of some rounds, the last of which is the run's last committed one.
+/// Reads the stored metrics and events of `rounds`, which must end with the last committed round.
 pub(super) fn announced(
     store: &Store,
     run: &str,
@@ -47,12 +47,12 @@ pub(super) fn announced(
         RunEvent::RoundMetrics { metrics } => Some(metrics.round),
         _ => None,
     });
-    // Lines come in order: whatever is before the last one was shown, too.
+    // Metrics are logged in order, so all earlier rounds were logged too.
     let newest = shown.max();
     Announced { missing_commit, lines, newest }
 }
 
-/// Reads the model of a round, and its averages if the record is that of the round.
+/// Reads a round's model, and also its averages if it is the last committed round.
 pub(super) fn models(
     store: &Store,
     record: &RunRecord,

@@ -1,9 +1,9 @@
-//! Client states that begin anew: after a restore the coordinator lacks rounds of which workers keep the state, and a
-//! worker may lose its own for good.
+//! Resets client states. This is needed when a worker loses its state, or when the coordinator is restored
+//! from a backup that lacks rounds which the workers' states include.
 //!
-//! All workers begin with an empty state then, and so do the server's vectors that are means of such states: SCAFFOLD's
-//! `c` stays the mean of all `c_i`, as it does in a new run. That is done while nobody trains, so that no update counts
-//! that was made with a void state.
+//! All workers then start from an empty state, as do the server vectors that are means of client states. For
+//! example, SCAFFOLD's `c` remains the mean of all `c_i`, as in a new run. The reset happens while no worker
+//! is training, so that no update based on an old state is accepted.
 
 use super::{Shared, resume::ResumeError};
 use crate::{
@@ -14,47 +14,48 @@ use algorithms::Vectors;
 use proto::event::RunEvent;
 use std::sync::Arc;
 
-/// A reset that was asked for.
+/// A requested reset of the client states.
 #[derive(Debug, Default)]
 pub(super) struct DueReset {
-    /// Why, while it is due.
+    /// The reason for the reset, while it is pending.
     reason: Option<String>,
-    /// Whether the run goes on by itself after a pause that was made for it.
+    /// Whether the run was paused for the reset and resumes automatically afterwards.
     resumes: bool,
-    /// Whether one was done since the coordinator was started: a folder is put back only while it is stopped.
+    /// Whether a reset has happened since startup. A backup can only be restored while the coordinator is
+    /// stopped.
     is_done: bool,
 }
 
 impl DueReset {
-    /// Whether the run is held for the reset alone, and not on an operator's word.
+    /// Returns whether the run is paused only for the reset, and not by an operator.
     pub(super) fn holds_run(&self) -> bool {
         self.resumes
     }
 
-    /// Notes that the run is paused for the reset.
+    /// Records that the run is paused for the reset.
     pub(super) fn hold_run(&mut self) {
         self.resumes = true;
     }
 
-    /// Ends the hold on the run; tells whether there was one.
+    /// Clears that record, and returns whether the run was paused for the reset.
     pub(super) fn release_run(&mut self) -> bool {
         std::mem::take(&mut self.resumes)
     }
 
-    /// Whether a reset was asked for and is not done.
+    /// Returns whether a reset is pending.
     pub(super) fn is_due(&self) -> bool {
         self.reason.is_some()
     }
 
-    /// Asks for a reset as soon as nobody trains. `is_restored`: a worker knows more rounds than there are, of which one
-    /// reset is enough.
+    /// Requests a reset for when no worker is training. `is_restored` means that a worker knows more rounds
+    /// than the coordinator, which needs only one reset per startup.
     pub(super) fn want(&mut self, run: &Shared, reason: String, is_restored: bool) {
         if check_reset(run).is_ok() && !(is_restored && self.is_done) {
             self.reason = Some(reason);
         }
     }
 
-    /// The record after the reset that is due, if one is, and the event that tells of it.
+    /// Performs the pending reset, if any. Returns the new record and the event to log.
     pub(super) async fn apply(
         &mut self,
         store: &Arc<Store>,
@@ -68,7 +69,8 @@ impl DueReset {
     }
 }
 
-/// Refuses to reset client states where there are none, or where a promise depends on who was counted when.
+/// Rejects a reset if the run has no client state, or if it is private and its guarantee depends on past
+/// participation.
 pub(crate) fn check_reset(run: &Shared) -> Result<(), ResumeError> {
     if !run.spec.has_client_state(run.algorithm.as_ref()) {
         return Err(ResumeError::NoStates);
@@ -76,7 +78,7 @@ pub(crate) fn check_reset(run: &Shared) -> Result<(), ResumeError> {
     if run.spec.privacy.is_some() { Err(ResumeError::PrivateStates) } else { Ok(()) }
 }
 
-/// The record with which every worker begins with an empty client state.
+/// Returns a record in which every worker starts from an empty client state.
 async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<RunRecord, ResumeError> {
     let store = Arc::clone(store);
     let mut record = record.clone();
@@ -98,10 +100,10 @@ async fn with_empty_states(store: &Arc<Store>, record: &RunRecord) -> Result<Run
     reset.flatten().map_err(ResumeError::Damaged)
 }
 
-/// Whether no worker makes an update.
+/// Returns whether no worker is computing an update.
 pub(super) fn is_quiet(machine: &Machine) -> bool {
     if machine.rules().secure && machine.opening().is_some() {
-        // Workers mask one update for a round, and would not make another one.
+        // A worker masks only one update per round, so an open secure round must finish first.
         return false;
     }
     let trains =

@@ -1,24 +1,24 @@
-//! Runs that go on after their end, on an operator's word: the record that each goes on with, or why it cannot.
+//! Resumes a failed run or extends a finished one at an operator's request.
 
 use crate::store::{RunRecord, Store, Stored, is_damage, verify_vectors};
 use std::sync::Arc;
 
-/// Why a run does not go on, to be read after its name.
+/// The reason why a run cannot continue. The message is printed after the run's name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ResumeError {
-    /// Only a failed run can be tried once more.
+    /// Only a failed run can be resumed.
     #[error("is {state}")]
     NotFailed {
-        /// State of the run in a word.
+        /// The name of the run's state.
         state: &'static str,
     },
     /// Only a finished run can get more rounds.
     #[error("is {state}; only a finished run can be extended")]
     NotFinished {
-        /// State of the run in a word.
+        /// The name of the run's state.
         state: &'static str,
     },
-    /// The rounds of a private run are paid for once.
+    /// A failed private run cannot be resumed, because its rounds are charged to the budget only once.
     #[error(
         "has failed, and its privacy is accounted for; begin another one with its model, which the ledger admits or \
          refuses: `starling run submit FILE --from {run}`"
@@ -27,32 +27,33 @@ pub(crate) enum ResumeError {
         /// Id of the run.
         run: String,
     },
-    /// A private run has promised its number of rounds.
+    /// A private run's guarantee covers a fixed number of rounds.
     #[error(
         "has promised its privacy for {rounds} rounds; begin another one with its model, which the ledger admits or \
          refuses: `starling run submit FILE --from {run}`"
     )]
     Promised {
-        /// Rounds in its run file.
+        /// The number of rounds in the run file.
         rounds: u64,
         /// Id of the run.
         run: String,
     },
-    /// There is nothing to reset.
+    /// The run has no client state to reset.
     #[error("keeps no client state; resume it without `--reset-client-state`")]
     NoStates,
-    /// What a private run promises depends on the rounds that each worker was counted in.
+    /// A private run's guarantee depends on the rounds in which each worker took part.
     #[error("is private, and its client states cannot begin anew; begin another run with its model instead")]
     PrivateStates,
-    /// Files of a failed run are damaged, or nothing can be made of its record.
+    /// The run's files are damaged, or its record is invalid.
     #[error("cannot go on: {0}")]
     Damaged(String),
-    /// The run file does not allow so many rounds.
+    /// The new number of rounds is invalid.
     #[error("cannot be extended: {0}")]
     Rounds(String),
 }
 
-/// The record with which a failed run goes on after its last committed round. `state`: the run's in a word.
+/// Returns the record with which a failed run resumes after its last committed round. `state` names the run's
+/// state for error messages.
 pub(super) async fn revived(
     store: &Arc<Store>,
     record: &RunRecord,
@@ -65,7 +66,7 @@ pub(super) async fn revived(
         return Err(ResumeError::PaidAndFailed { run: record.id.clone() });
     }
     let mut record = RunRecord { state: Stored::Active {}, ..record.clone() };
-    // Where a lost file was found at the start, nobody has done that.
+    // This has not happened yet if the run failed at startup because of a missing file.
     record.end_secure_run();
     let store = Arc::clone(store);
     let checked = record.clone();
@@ -75,8 +76,8 @@ pub(super) async fn revived(
     Ok(record)
 }
 
-/// The record with which a finished run goes on for more rounds, with all that it keeps. `state`: the run's in a
-/// word.
+/// Returns the record with which a finished run continues for `rounds` more rounds. `state` names the run's
+/// state for error messages.
 pub(super) fn extended(
     record: &RunRecord,
     state: &'static str,

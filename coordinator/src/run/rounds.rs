@@ -1,5 +1,5 @@
-//! The rounds of a run's task: updates that come in, commits on a blocking thread, metrics that wait for evaluations
-//! beside the next round, the record on disk, client states that begin anew, and the end of the run.
+//! The actor's handling of rounds: uploads, commits, metrics that wait for evaluation, persistence, client
+//! state resets and the end of the run.
 
 use super::{
     RunContext, Successor,
@@ -108,25 +108,25 @@ impl Actor {
         Ok(Some(outcome))
     }
 
-    /// Makes the set of a secure round's updates durable; gives what follows.
+    /// Persists the set of a secure round's updates, and returns the machine's next actions.
     pub(super) async fn seal(&mut self, round: u64) -> Vec<Action> {
         let SealedSet { state, closing, counted } = match self.secure_round().seal(round).await {
             Ok(Some(set)) => set,
-            // The coordinator stops, and the next one collects the updates again.
+            // The coordinator is stopping. After the restart, it collects the updates again.
             Ok(None) => return Vec::new(),
             Err(event) => return self.decide(event),
         };
         self.record.secure.get_or_insert_default().closing = Some(state);
         self.persist().await;
         if self.parts.stop.is_cancelled() {
-            // Perhaps it is not durable.
+            // The record may not have been written.
             return Vec::new();
         }
         self.machine.lend_closing(closing, &counted);
         self.decide(Event::Sealed { round })
     }
 
-    /// Starts the blocking part of a commit.
+    /// Starts a commit on a blocking thread.
     pub(super) fn commit(&mut self, action: Action) {
         let Action::Commit { round, counted, population, population_before, rejected, opened_at } = action
         else {
@@ -135,7 +135,7 @@ impl Actor {
         if !self.aggregator.accepts_stale_updates() {
             self.shared.drop_parked();
         }
-        // Later events are written while the commit is under way: the log must not get ahead of these.
+        // Write the pending events first, because later events are written while the commit runs.
         self.flush();
         let record = self.record_to_close();
         let privacy = &self.shared.privacy;
@@ -170,15 +170,14 @@ impl Actor {
         self.background.commit(round, job, aggregator);
     }
 
-    /// The record that a commit starts from: the last one, with what the machine knows that will not be in the
-    /// updates.
+    /// Returns the record from which a commit starts, updated with the machine's current state.
     fn record_to_close(&self) -> RunRecord {
         let mut record = self.record.clone();
         record.follow(&self.machine, true);
         record
     }
 
-    /// Takes the result of a commit, and goes on with what waited for it.
+    /// Handles the result of a commit, and continues the work that waited for it.
     pub(super) async fn committed(&mut self, round: u64, done: Result<Done, Refused>) {
         self.commit_lock.is_taken = false;
         let Done { record, metrics, model, averages, aggregator, last } = match done {
@@ -222,7 +221,7 @@ impl Actor {
         self.handle(Event::Committed { round, digest }).await;
         self.deliver_held().await;
         if self.machine.cohort().is_empty() {
-            // Nothing is on its way: the memory is not needed soon.
+            // No upload is expected soon, so free the memory.
             self.release();
         }
         if std::mem::take(&mut self.commit_lock.persist_due) {
@@ -236,7 +235,7 @@ impl Actor {
         }
     }
 
-    /// Drops what was uploaded, and gives its memory, and files that no round needs, back to the system.
+    /// Discards all uploads, and frees their memory and the store's spare files.
     pub(super) fn release(&mut self) {
         self.aggregator = Aggregator::new(&self.shared);
         self.shared.drop_parked();
@@ -244,18 +243,18 @@ impl Actor {
         self.background.remove_spare_files(Arc::clone(&self.parts.store));
     }
 
-    /// Publishes lines of metrics that are complete and does what follows from them.
+    /// Publishes the complete metrics and performs the resulting actions.
     pub(super) async fn go_on_with_metrics(&mut self) {
         let actions = self.publish_metrics();
         self.act(actions).await;
-        // A run that was cancelled has not waited for its evaluations.
+        // A cancelled run ends without waiting for its evaluations, so their results must be persisted now.
         let stored = &self.record.selected.selection;
         if self.record.has_ended() && self.machine.selection().is_some_and(|known| known != stored) {
             self.persist().await;
         }
     }
 
-    /// Writes and says the lines that are complete; gives what follows from them.
+    /// Stores and logs the complete metrics. Returns the machine's resulting actions.
     pub(super) fn publish_metrics(&mut self) -> Vec<Action> {
         let mut due = Vec::new();
         while let Some(mut metrics) = self.metrics.pop() {
@@ -270,7 +269,7 @@ impl Actor {
         due
     }
 
-    /// Lets the machine judge a round by its line, and names the best round so far there.
+    /// Reports a round's score to the machine, and writes the best round so far into its metrics.
     fn judge(&mut self, line: &mut Metrics) -> Vec<Action> {
         if self.machine.selection().is_none() {
             return Vec::new();
@@ -284,8 +283,8 @@ impl Actor {
         actions
     }
 
-    /// Keeps what workers have told of a round whose line waits for the coordinator's own evaluation: they are not
-    /// asked again.
+    /// Stores a round's federated scores while its central evaluation is pending, so that a restart need not
+    /// ask the workers again.
     pub(super) fn keep_workers_scores(&mut self, round: u64) {
         let Some(line) = self.metrics.line(round) else { return };
         if let Err(error) = self.parts.store.append(&self.shared.id, &[], Some(line)) {
@@ -293,7 +292,8 @@ impl Actor {
         }
     }
 
-    /// Announces and evaluates the last rounds after a restart, before the machine starts.
+    /// After a restart, logs and evaluates the last rounds where that was left undone. Call before the
+    /// machine starts.
     pub(super) fn catch_up(&mut self) {
         let Some(last) = self.record.round.checked_sub(1) else { return };
         let first = self.machine.selection().map_or(last, |selection| selection.next().min(last));
@@ -306,7 +306,7 @@ impl Actor {
         }
         for mut line in lines {
             if newest.is_some_and(|newest| line.round <= newest) {
-                // Nothing follows from it before the machine has started.
+                // The machine has not started, so this produces no actions.
                 self.judge(&mut line);
             } else {
                 self.evaluate_again(line, last);
@@ -315,7 +315,7 @@ impl Actor {
         self.publish_metrics();
     }
 
-    /// Evaluates a round whose line was not complete.
+    /// Evaluates a round whose metrics were incomplete.
     fn evaluate_again(&mut self, line: Metrics, last: u64) {
         let evaluation = &self.shared.spec.evaluation;
         let due = is_due(evaluation.every, line.round, self.shared.spec.rounds);
@@ -347,7 +347,7 @@ impl Actor {
         }
     }
 
-    /// Adds an event to the log, as far as the log may have it.
+    /// Adds an event to the log, after redacting it for a private run.
     pub(super) fn publish(&mut self, event: RunEvent) {
         let Some(event) = self.shared.privacy.redact_event(event) else { return };
         view::log_event(&self.shared.id, &event);
@@ -357,7 +357,7 @@ impl Actor {
         self.log.push(event, Clock::unix_ms());
     }
 
-    /// Writes the record with the events so far; waits until the disk takes it.
+    /// Writes the record and the pending events, retrying until the store accepts them.
     pub(super) async fn persist(&mut self) {
         if !self.record.has_ended() {
             let is_paused = self.machine.is_paused() && !self.reset.holds_run();
@@ -390,7 +390,7 @@ impl Actor {
         Some(self.display.summary())
     }
 
-    /// Writes events without a sync and tells those who watch.
+    /// Writes the pending events without syncing, and notifies watchers.
     pub(super) fn flush(&mut self) {
         self.log.write(&self.shared.id, &self.parts.store, &self.parts.health);
         self.announce();
@@ -401,8 +401,8 @@ impl Actor {
         self.log.announce(self.record.has_ended());
     }
 
-    /// Lets another run take this one's place, and deletes the vectors that a worker is in. False: a commit is still
-    /// under way, or the run has not ended.
+    /// Marks this run as replaced, and deletes the vectors that the removed worker influenced. Returns false
+    /// if the run has not ended or is still committing.
     pub(super) async fn give_way(&mut self, to: &Successor) -> bool {
         if !self.record.has_ended() || self.commit_lock.is_taken {
             return false;
@@ -430,7 +430,7 @@ impl Actor {
             self.announce();
         }
         if !keep {
-            // Each run keeps the vectors of its last two commits.
+            // Collect twice, because each run keeps the vectors of its last two commits.
             for _ in 0..2 {
                 self.parts.fleet.collect_vectors(&self.shared.id, self.record.digests());
             }
@@ -439,7 +439,7 @@ impl Actor {
         true
     }
 
-    /// Ends the run once every line of its metrics is out.
+    /// Ends the run if an outcome is pending. A run that completed normally first waits for all its metrics.
     pub(super) async fn finish_if_due(&mut self) {
         let complete = matches!(self.ending, Some(End::Finished | End::Exhausted(_) | End::Stopped(_)));
         let waits = complete && !self.metrics.is_empty();
@@ -460,7 +460,7 @@ impl Actor {
         }
     }
 
-    /// Holds the run if a reset is due, and gives up an open round; one that is being committed is finished.
+    /// Pauses the run if a reset is pending. An open round is abandoned, and a commit in progress finishes.
     async fn pause_for_reset(&mut self) {
         if self.reset.is_due() && !self.machine.is_paused() {
             self.reset.hold_run();
@@ -468,23 +468,24 @@ impl Actor {
         }
     }
 
-    /// Lets an operator's pause last that finds the run held for a reset.
+    /// Keeps the run paused after the reset if an operator pauses it meanwhile.
     pub(super) async fn keep_pause(&mut self, command: Command) {
         if command == Command::Pause && self.reset.release_run() {
             self.persist().await;
         }
     }
 
-    /// Resets client states if that is due and nobody trains.
+    /// Performs a pending reset of the client states once no worker is training.
     pub(super) async fn reset_if_due(&mut self) {
         if !self.reset.is_due() || !is_quiet(&self.machine) {
             return;
         }
         if *self.machine.phase() == Phase::Training {
-            // Relays would keep an order for the same round and model from workers whose updates they have.
+            // Without a pause, relays would not forward a repeated assignment to workers whose updates they
+            // already hold.
             self.pause_for_reset().await;
         }
-        // Rounds may have been judged since it was written.
+        // Scores may have arrived since the record was last written.
         self.record.follow(&self.machine, false);
         let record = match self.take_reset(self.record.clone()).await {
             Ok(record) => record,
@@ -506,7 +507,7 @@ impl Actor {
         self.start().await;
     }
 
-    /// The record after the reset that is due, if one is.
+    /// Applies the pending reset, if any, to `record`.
     pub(super) async fn take_reset(&mut self, record: RunRecord) -> Result<RunRecord, ResumeError> {
         let (record, event) = self.reset.apply(&self.parts.store, record).await?;
         if let Some(event) = event {
@@ -516,8 +517,8 @@ impl Actor {
     }
 }
 
-/// Writes a record with events, and with a line of the audit log. A store that fails is tried again until it is mended,
-/// or the coordinator stops.
+/// Writes a record with its events and an optional audit entry. Retries until the store works or the
+/// coordinator stops.
 async fn save(parts: &RunContext, record: &RunRecord, events: &[StoredEvent], note: Option<&Note>) {
     let mut pause = RETRY_FIRST;
     loop {

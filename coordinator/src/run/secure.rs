@@ -1,7 +1,7 @@
-//! Secure aggregation in a run's task: members of a round are told who else is in it, and when its updates are in, workers
-//! help to take the masks off their sum.
+//! The actor's side of secure aggregation: sends each member its masking group, persists the set of updates,
+//! and collects the helpers' votes and shares to unmask the sum.
 //!
-//! The set of updates is on disk before anybody is asked to vote for it, and there is no other one in that round.
+//! The set is on disk before any worker is asked to vote for it, and a round never has a second set.
 
 use super::{
     RunContext, Shared,
@@ -26,12 +26,12 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// Workers that mask together, of the newest round.
+/// The masking group of the newest round, shared with the upload service.
 #[derive(Debug, Default)]
 pub(crate) struct NewestCircle(Mutex<Option<Arc<Circle>>>);
 
 impl NewestCircle {
-    /// The circle of that round, once it is drawn.
+    /// Returns the masking group of this round, if it has been formed.
     pub(crate) fn of(&self, round: u64) -> Option<Arc<Circle>> {
         let circle = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         circle.clone().filter(|circle| circle.terms().round == round)
@@ -42,16 +42,16 @@ impl NewestCircle {
     }
 }
 
-/// A set of masked updates whose sum is on the disk.
+/// A set of masked updates whose sum is on disk.
 pub(super) struct SealedSet {
-    /// Entry of the set in the run's record.
+    /// The set's entry in the run record.
     pub(super) state: ClosingState,
     pub(super) closing: Closing,
-    /// Workers whose updates are in it.
+    /// The workers whose updates are in the set.
     pub(super) counted: Vec<String>,
 }
 
-/// The parts of a run's task that the open round of a secure run needs.
+/// A view of the parts of the actor that a secure round needs.
 pub(super) struct SecureRound<'a> {
     pub(super) round: u64,
     pub(super) parts: &'a RunContext,
@@ -59,7 +59,7 @@ pub(super) struct SecureRound<'a> {
     pub(super) record: &'a RunRecord,
     pub(super) aggregator: &'a mut Aggregator,
     pub(super) display: &'a mut RunDisplay,
-    /// The last round whose members each worker was told since it connected.
+    /// For each worker, the last round whose masking group was sent to it since it connected.
     pub(super) told: &'a mut BTreeMap<String, u64>,
 }
 
@@ -72,7 +72,8 @@ impl SecureRound<'_> {
         &mut sum.uploads
     }
 
-    /// The circle of the open round, which follows from what was durable before its first assignment.
+    /// Returns the open round's masking group. It depends only on state that was persisted before the first
+    /// assignment.
     pub(super) fn circle(&self) -> Option<Arc<Circle>> {
         let members = &self.record.secure.as_ref()?.members;
         let round = self.round;
@@ -105,7 +106,7 @@ impl SecureRound<'_> {
         }
     }
 
-    /// Tells a worker who else is in the round, after its assignment.
+    /// Sends a worker the masking group, after its assignment.
     pub(super) fn tell_members(&mut self, worker: &str) {
         if let Some(circle) = self.circle() {
             self.told.insert(worker.to_owned(), circle.terms().round);
@@ -113,10 +114,10 @@ impl SecureRound<'_> {
         }
     }
 
-    /// Writes the set of the round's updates to the disk; `None` when the coordinator stops before.
+    /// Writes the round's set of updates to disk. Returns `None` if the coordinator shuts down first.
     ///
     /// # Errors
-    /// Gives the event that tells the machine why there is no set.
+    /// Returns the event that tells the machine why the set cannot be sealed.
     pub(super) async fn seal(&mut self, round: u64) -> Result<Option<SealedSet>, Event> {
         let spoilt = |reason: String, worker| Event::Spoilt { round, reason, worker };
         let Some(circle) = self.circle() else {
@@ -126,7 +127,7 @@ impl SecureRound<'_> {
             if let Some(worker) = &misfit.worker {
                 self.display.note_unfit(worker, Some(misfit.reason.clone()));
             }
-            // Any of them may be the one whose owner has to act.
+            // If the faulty worker is unknown, notify all of them.
             let told = misfit.worker.clone().map_or_else(|| self.uploads().workers(&circle), |one| vec![one]);
             for worker in told {
                 let text = format!("run {}, round {round}: {}", self.shared.id, misfit.reason);
@@ -151,7 +152,8 @@ impl SecureRound<'_> {
         }))
     }
 
-    /// Writes the masked sum and what is sealed behind it to the disk; `None` when the coordinator stops before.
+    /// Writes the masked sum and the encrypted shares to disk. Returns `None` if the coordinator shuts down
+    /// first.
     async fn keep_masked(&mut self) -> Result<Option<[Digest; 2]>, String> {
         let context = BlockingContext::new(self.parts, self.shared);
         let fleet = Arc::clone(&self.parts.fleet);
@@ -171,11 +173,12 @@ impl SecureRound<'_> {
         Ok(Some(digests))
     }
 
-    /// Reads the set that was being summed up when the coordinator stopped; gives it with the workers that are in it.
+    /// Reads the set that was being unmasked when the coordinator stopped. Returns it with the names of its
+    /// workers.
     ///
     /// # Errors
-    /// Gives the reason for which the run fails. It never makes another set: the difference of the two would be somebody's
-    /// update.
+    /// Returns the reason why the run must fail. Collecting another set is not an option, because the
+    /// difference between the two could reveal an update.
     pub(super) async fn restore(&mut self, state: ClosingState) -> Result<(Closing, Vec<String>), String> {
         let ClosingState { sum, sealed, receipts } = state;
         let round = self.round;
@@ -209,7 +212,7 @@ impl SecureRound<'_> {
         self.send(worker, Body::Close(proto::secure::close(&circle, &salts)));
     }
 
-    /// Asks a worker for its shares, with the votes of others.
+    /// Asks a helper for its shares, and sends it the other helpers' votes.
     pub(super) fn ask_shares(&mut self, worker: &str, helper: usize, votes: BTreeMap<usize, Signature>) {
         let Some(circle) = self.circle() else { return };
         self.remind(worker, &circle);
@@ -221,14 +224,14 @@ impl SecureRound<'_> {
         }
     }
 
-    /// Tells a worker that was away who is in the round.
+    /// Sends the masking group to a worker that has not received it since it connected.
     fn remind(&mut self, worker: &str, circle: &Circle) {
         if self.told.get(worker) != Some(&circle.terms().round) {
             self.tell_members(worker);
         }
     }
 
-    /// Takes the masks off the sum; gives the event that tells the machine.
+    /// Unmasks and decodes the sum. Returns the event that reports the result to the machine.
     pub(super) async fn unmask(&mut self, round: u64, masks: Masks) -> Event {
         let Some(circle) = self.circle() else {
             return Event::Unmasked { round, fault: Some("it has no circle".to_owned()) };

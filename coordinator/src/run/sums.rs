@@ -1,7 +1,7 @@
-//! Updates that come added up, from a relay: which runs allow it, and the run as a relay sees it.
+//! Sums of updates from a relay: which runs allow them, and a relay's handle for such a run.
 //!
-//! A relay folds the updates of its region as the coordinator would, into integers, and integers add up: the mean has
-//! the same bits as if each update had come by itself.
+//! A relay accumulates its region's updates into the same fixed-point integers as the coordinator. Integer
+//! addition is associative, so the mean has the same bits as if each update had arrived separately.
 
 use super::{Command, RunHandle, Shared, private::PrivacyRules};
 use crate::{Config, machine::Counted, store::RunRecord};
@@ -13,24 +13,23 @@ use proto::{
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
-/// Words of four bytes in an element of a sum.
+/// The number of 4-byte words per element of a sum.
 pub(crate) const WORDS: usize = 2;
 
-/// The vetted updates of several workers, added up.
+/// The sum of several workers' validated updates.
 #[derive(Debug)]
 pub(crate) struct Sum {
     pub(crate) round: u64,
     pub(crate) updates: Vec<Counted>,
-    /// Scalars of each update that the folds need.
+    /// The aggregation metadata of each update.
     pub(crate) facts: Vec<UploadFacts>,
-    /// Sums of the run's folds, end to end.
+    /// The concatenated sums of the run's accumulators.
     pub(crate) elements: Vec<i64>,
 }
 
-/// Tells whether the coordinator needs no more of a run's updates than their sum. Those of other runs go through a relay
-/// one by one.
+/// Returns whether a relay may sum a run's updates. Otherwise it forwards them one by one.
 pub(crate) fn adds_up(spec: &RunSpec) -> bool {
-    // A worker that is drawn twice counts twice, and only the coordinator knows who is.
+    // A worker that is sampled twice counts twice, and only the coordinator knows the sample.
     let repeats = matches!(spec.cohort.sampler, Some(Sampler::WithReplacement {}));
     let is_single = spec.asynchronous.is_some()
         || spec.spooled().is_some()
@@ -42,8 +41,8 @@ pub(crate) fn adds_up(spec: &RunSpec) -> bool {
 }
 
 impl RunHandle {
-    /// A run of the coordinator above, as an assignment describes it, whose updates a relay takes in; and the commands
-    /// that the services send it.
+    /// Creates a relay's handle for the upstream run in an assignment. Also returns the receiver for the
+    /// services' commands.
     pub(crate) fn of_relay(
         assignment: &Assignment,
         spec: RunSpec,
@@ -56,7 +55,7 @@ impl RunHandle {
             spec: spec.clone(),
             ..RunRecord::accepted(0, spec)
         };
-        // A sum that a file has spoilt could not be collected again here.
+        // Do not spill: a relay could not rebuild a sum after a failed read from a spill file.
         let shared = Shared { spill_folder: None, ..Shared::new(&record, PrivacyRules::new(None), config)? };
         let shared = Arc::new(shared);
         let (commands, received) = mpsc::channel(super::QUEUE);

@@ -1,22 +1,23 @@
-//! How many orders a region gets at once: its relay so knows for whom the sum waits, and sends it without a pause.
+//! Counts the assignments that a region receives at once, so that its relay knows how many updates to expect
+//! and can send their sum without delay.
 //!
-//! The coordinator does not know its relays by name. But the workers behind one have a beginning of their names in
-//! common, which ends in a dot, and the relay knows which beginning that is.
+//! The coordinator does not know its relays by name. However, the workers behind a relay share a name prefix
+//! that ends in a dot, and the relay knows its own prefix.
 
 use crate::machine::Action;
 use std::collections::BTreeMap;
 
-/// Orders to train that are sent together, by the beginnings of the workers' names.
+/// The number of assignments sent together, by worker name prefix.
 #[derive(Debug)]
 pub(super) struct OrdersTogether(BTreeMap<String, u32>);
 
-/// Beginnings of a name that end in a dot, the shortest first.
+/// Returns the prefixes of a name that end in a dot, shortest first.
 fn beginnings(worker: &str) -> impl Iterator<Item = &str> {
     worker.match_indices('.').map(move |(at, dot)| &worker[..at + dot.len()])
 }
 
 impl OrdersTogether {
-    /// Counts the orders among actions.
+    /// Counts the assignments in `actions`.
     pub(super) fn among<'a>(actions: impl IntoIterator<Item = &'a Action>) -> Self {
         let mut counts = BTreeMap::new();
         for action in actions {
@@ -28,7 +29,7 @@ impl OrdersTogether {
         Self(counts)
     }
 
-    /// Orders to workers whose names begin as this one's does, for each beginning.
+    /// Returns the number of assignments for each prefix of this worker's name.
     pub(super) fn with(&self, worker: &str) -> Vec<u32> {
         beginnings(worker).map(|beginning| self.0.get(beginning).copied().unwrap_or(0)).collect()
     }

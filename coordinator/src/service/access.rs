@@ -1,4 +1,4 @@
-//! `starling.v1.Access`: the wire's side of certificates, tokens, revocation and the audit log.
+//! The `starling.v1.Access` service: certificates, join tokens, revocation and the audit log.
 
 use super::{Service, draining, peer_of};
 use crate::access::{Access, audit};
@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// Lines of the audit log that are read at a time.
+/// The number of audit entries read at a time.
 const PAGE: usize = 256;
 
 #[tonic::async_trait]
@@ -78,7 +78,7 @@ impl AccessService for Service {
     }
 }
 
-/// Decides on a blocking thread: every decision is made durable.
+/// Runs an access operation on a blocking thread, because each one writes to disk.
 async fn decide<Q: Send + 'static, A: Send + 'static>(
     access: &Arc<Access>,
     request: Request<Q>,

@@ -1,5 +1,5 @@
-//! A copy of everything that a working coordinator keeps, for an operator: first the vectors that the copy lacks, then
-//! the database that names them.
+//! Streams a backup of a running coordinator to an operator: first the vectors that the existing backup
+//! lacks, then the database that refers to them.
 
 use crate::{
     Clock,
@@ -23,7 +23,7 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Parts that wait for the line.
+/// The number of messages that are buffered for sending.
 const QUEUE: usize = 4;
 
 /// Sends a copy of the data directory.
@@ -50,9 +50,9 @@ pub(super) fn back_up(
     Ok(ReceiverStream::new(queue))
 }
 
-/// Why a backup did not reach its end.
+/// The reason why a backup did not complete.
 enum BackupError {
-    /// Nobody takes it any more.
+    /// The client has disconnected.
     Gone,
     Failed(String),
 }

@@ -1,4 +1,4 @@
-//! The model of a run's best round: whether there can be one, and which it is.
+//! Checks that a run can select a best round, and finds that round's model.
 
 use crate::{ModelHost, run::RunHandle, store::RunRecord};
 use proto::{
@@ -8,7 +8,7 @@ use proto::{
 };
 use tonic::Status;
 
-/// Refuses a run whose best round would be told by a held-out set that is not here.
+/// Rejects a run whose best round depends on a held-out set that the coordinator does not have.
 pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> {
     if !spec.is_judged_centrally() || host.can_evaluate(spec) {
         return Ok(());
@@ -34,13 +34,14 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
     )))
 }
 
-/// Whether workers may tell what the model is worth on their own data: no privacy budget pays for that, and [secure]
-/// hides what a single worker has learned.
+/// Returns whether federated evaluation is allowed. It is not covered by a privacy budget, and it would
+/// reveal the per-worker results that `[secure]` hides.
 fn workers_may(spec: &RunSpec) -> bool {
     spec.privacy.is_none() && spec.secure.is_none()
 }
 
-/// Says so if nobody will judge the model, though the run file leaves that to the coordinator.
+/// Returns a warning if the run file relies on central evaluation but the coordinator cannot evaluate the
+/// model.
 pub(super) fn unjudged(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
     let EvaluationSpec { every, central, federated, .. } = spec.evaluation;
     let has_scores = spec.mode == Mode::Federated && !matches!(spec.model, ModelSpec::Flat { .. });
@@ -64,8 +65,8 @@ pub(super) fn unjudged(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
     Some(format!("nobody judges the model of this run: {why}, and workers are not asked{advice}"))
 }
 
-/// The run's record as it was after the best round, and which that is. `record` is what the disk has, which may be a
-/// moment older than what the run knows.
+/// Returns the best round, and the run's record as it was after that round. `record` comes from the store and
+/// may lag slightly behind the actor.
 pub(super) fn after_best(run: &RunHandle, record: &RunRecord) -> Result<(RunRecord, v1::BestRound), Status> {
     let id = &record.id;
     let Some(criterion) = &record.spec.evaluation.best else {
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
     use crate::{Evaluation, HostError, HostedModel};
 
-    /// A host that has the held-out sets of all data, or of none.
+    /// A host that has the held-out sets of either all datasets or none.
     struct Data(bool);
 
     impl ModelHost for Data {

@@ -1,7 +1,7 @@
-//! Sending a stored vector: chunk by chunk, as HTTP/2 asks for them.
+//! Streams a stored vector in chunks, at the pace of HTTP/2 flow control.
 //!
-//! What the page cache holds is read at once; only what has to come from the disk takes a thread that may
-//! block. A thread for each of many slow readers would cost more memory than the chunks.
+//! Chunks in the page cache are read inline, and only the others use a blocking thread. One thread for each
+//! of many slow readers would cost more memory than the chunks.
 
 use crate::{run::Shared, store::Reader};
 use futures::{Stream, stream};
@@ -12,12 +12,12 @@ use proto::{
 use std::sync::{Arc, atomic::Ordering};
 use tonic::Status;
 
-/// A vector on its way to a worker.
+/// A download in progress.
 pub(super) struct Sending {
     reader: Arc<Reader>,
-    /// First byte that was not sent.
+    /// The offset of the first byte not yet sent.
     offset: u64,
-    /// Run that the worker trains, which counts what breaks off.
+    /// The run whose count of interrupted downloads this download affects.
     run: Option<Arc<Shared>>,
 }
 
@@ -35,7 +35,7 @@ impl Drop for Sending {
     }
 }
 
-/// The chunks of a vector from a byte on.
+/// Returns the stream of a vector's chunks, from the download's offset.
 pub(super) fn chunks(
     digest: Digest,
     sending: Sending,

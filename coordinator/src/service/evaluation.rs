@@ -1,10 +1,10 @@
-//! A worker's evaluation as it comes over the wire. Whether it is possible is the machine's question.
+//! Decodes a worker's evaluation report. The state machine checks whether its values are plausible.
 
 use crate::machine::{Evaluated, Federated};
 use algorithms::evaluation::{Cell, ConfidenceBin, Details, ScorePart};
 use proto::v1::{self, CalibrationPart, ConfusionCell, EvaluationReport, PersonalScores};
 
-/// Reads a worker's report into the form that the machine takes.
+/// Converts a protobuf report to the state machine's type.
 pub(super) fn read(worker: &str, report: EvaluationReport) -> Evaluated {
     let EvaluationReport {
         round,

@@ -1,4 +1,5 @@
-//! Giving a run's model away: its newest weights, or an average of them, and what else belongs into its file.
+//! Exports a run's model: its newest, best or averaged weights, and the buffers and constants that belong in
+//! its file.
 
 use super::{
     best::after_best,
@@ -21,7 +22,7 @@ use proto::{
 use std::sync::Arc;
 use tonic::Status;
 
-/// The header and the chunks that an operator asks for.
+/// Streams the header and chunks of the vector that an operator requests.
 pub(super) async fn export(
     parts: &RunContext,
     peer: &Peer,
@@ -63,7 +64,7 @@ fn reference(name: &str, digest: Digest, length: u64) -> VectorRef {
     VectorRef { name: name.to_owned(), digest: digest.0.to_vec(), length }
 }
 
-/// The values of the buffers, and of the constants, as far as the model has such.
+/// Returns references to the model's buffers and constants, where it has them.
 fn others(record: &RunRecord) -> [Option<VectorRef>; 2] {
     let buffers = record.vectors.get(BUFFERS);
     let constants = record.file.as_ref().and_then(|file| {
@@ -73,7 +74,7 @@ fn others(record: &RunRecord) -> [Option<VectorRef>; 2] {
     [buffers.map(|digest| reference(BUFFERS, *digest, record.length_of(BUFFERS))), constants]
 }
 
-/// Choice among a run's vectors.
+/// Selects the vector that the request asks for.
 fn exported(record: &RunRecord, request: &v1::ExportRequest) -> Result<VectorRef, Status> {
     if !request.vector.is_empty() {
         let mut others = others(record).into_iter().flatten();

@@ -1,5 +1,5 @@
-//! The first weights of a run: those that an operator gives, the model of another run, or what the coordinator's
-//! engine makes of the seed.
+//! Finds a run's initial weights: uploaded by an operator, taken from another run, or generated from the
+//! seed.
 
 use super::{Service, find_run};
 use crate::{
@@ -18,16 +18,16 @@ use proto::{
 use std::{collections::BTreeMap, ops::Range};
 use tonic::Status;
 
-/// Source of a run's first weights.
+/// The source of a run's initial weights.
 #[derive(Debug)]
 pub(super) enum First {
-    /// The model's own first weights.
+    /// The model's default initialisation.
     Own,
-    /// Weights that an operator has offered.
+    /// Weights that an operator has uploaded.
     Offered(Digest),
-    /// The newest model of that run.
+    /// The newest model of the run with this id or name.
     Run(String),
-    /// The model in the record of a run that is trained again.
+    /// The initial model of a run that is being retrained.
     Kept(Box<RunRecord>),
 }
 
@@ -42,7 +42,7 @@ impl First {
     }
 }
 
-/// The model that a run begins with; `None` if it is to be asked of a worker.
+/// Returns a run's initial model, or `None` if it depends on information from workers.
 pub(super) fn first_model(
     service: &Service,
     spec: &RunSpec,
@@ -80,8 +80,8 @@ pub(super) fn first_model(
         .map_err(|detail| ErrorCode::Spec.status(format!("first weights: {detail}")))
 }
 
-/// Leaves it to workers to tell what a data set looks like: those that are connected, or those that will come if
-/// nobody is and the data are unknown here.
+/// Checks that workers can be expected to describe the dataset: either the connected ones can, or none is
+/// connected and the coordinator does not know the dataset.
 fn left_to_workers(fleet: &Fleet, data: &str, error: &HostError) -> Result<(), Status> {
     let is_unknown = matches!(error, HostError::Data(_));
     let held = fleet.datasets();
@@ -124,7 +124,7 @@ fn unpaid(model: &str) -> Status {
     ))
 }
 
-/// A model in the order of one that is known: names decide.
+/// Reorders the given weights to match `tensors`, by tensor name.
 fn arrange(given: &FirstModel, tensors: Tensors) -> Result<FirstModel, String> {
     let mut places: BTreeMap<&str, (Range<usize>, &[usize])> = BTreeMap::new();
     let mut end = 0;

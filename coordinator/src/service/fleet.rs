@@ -1,4 +1,4 @@
-//! Sessions and downloads of workers. Uploads are in their own file.
+//! Serves worker sessions and downloads. Uploads are handled in `upload`.
 
 use super::{
     Service,
@@ -50,7 +50,7 @@ pub(super) fn session(
     Ok(Response::new(ReceiverStream::new(messages)))
 }
 
-/// The chunks of a vector, from an offset on.
+/// Streams the chunks of a vector, starting at the requested offset.
 pub(super) fn fetch(
     parts: &RunContext,
     request: &v1::FetchRequest,
@@ -102,7 +102,7 @@ async fn serve_session(
             return;
         }
     };
-    // Runs belong to the coordinator that has them.
+    // A relay reports the history id of its upstream coordinator, which owns the runs.
     let history = joined.as_ref().map_or_else(|| service.parts.store.history(), |above| above.history);
     let welcome = v1::Welcome {
         protocol_version: hello.protocol_version.min(PROTOCOL_VERSION),
@@ -112,7 +112,7 @@ async fn serve_session(
         history,
     };
     let _ = outbox.send(Ok(say(Body::Welcome(welcome)))).await;
-    // Ends with this session.
+    // The guard ends the upstream session together with this one.
     let _followed =
         service.relay.as_ref().zip(joined).map(|(relay, above)| relay.follow(&worker, &session, above));
     tracing::info!(worker, address = session.address, program = session.program, "connected");
@@ -128,7 +128,7 @@ async fn serve_session(
     }
 }
 
-/// Greets a worker, and as a relay the coordinator above on its behalf.
+/// Registers a worker's session. A relay also opens the worker's upstream session.
 async fn admit(
     service: &Service,
     hello: &v1::Hello,
@@ -185,7 +185,7 @@ fn greet(
     Ok((worker.into(), session))
 }
 
-/// Tells a worker which runs have ended while it was away, as far as it keeps keys for them.
+/// Notifies a worker of runs that ended while it was disconnected, if it still holds masking keys for them.
 fn tell_ended(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
     let history = parts.store.history();
     let has_keys = |heard: &&HeardRun| heard.has_keys && heard.history == history;
@@ -205,7 +205,7 @@ fn tell_ended(parts: &RunContext, worker: &str, heard: &[HeardRun]) {
     }
 }
 
-/// Takes messages until the session ends; says why.
+/// Receives messages until the session ends, and returns the reason.
 async fn listen(
     service: &Service,
     worker: &str,
@@ -226,7 +226,7 @@ async fn listen(
             Err(_) if service.fleet().silence_of(session) < limits::SILENCE.as_millis() as u64 => {
                 let seen = session.last_seen.load(Ordering::Relaxed);
                 if std::mem::replace(&mut heard, seen) != seen {
-                    // Its heartbeats wait behind an upload, and it waits for their echo.
+                    // The worker's heartbeats are queued behind an upload, but it still expects their echo.
                     let beat = Body::Heartbeat(v1::Heartbeat::default());
                     let _ = session.outbox.try_send(Ok(CoordinatorMessage { body: Some(beat) }));
                 }
@@ -235,7 +235,7 @@ async fn listen(
             Err(_) => return "no sign of life",
             Ok(Err(status)) => {
                 tracing::debug!(worker, %status, "nothing more can be read");
-                // Whoever sent what cannot be decoded is told; a broken connection tells nobody.
+                // Report a decoding error to the worker. On a broken connection, this has no effect.
                 let _ = session.outbox.try_send(Err(status));
                 return "the connection broke, or what it carried cannot be decoded";
             }
@@ -247,11 +247,11 @@ async fn listen(
         match said {
             Some(Said::Heartbeat(beat)) => {
                 let echo = CoordinatorMessage { body: Some(Body::Heartbeat(beat)) };
-                // A full queue holds signs of life of its own.
+                // If the queue is full, its messages already show that the session is alive.
                 let _ = session.outbox.try_send(Ok(echo));
             }
             Some(said) => forward(service, worker, said).await,
-            // A newer worker may say what this version does not know.
+            // A newer worker may send messages that this version does not know.
             None => {}
         }
     }
@@ -273,7 +273,7 @@ async fn forward(service: &Service, worker: &str, said: Said) {
                 RejectReason::Unspecified => {
                     Event::Declined { worker, round, reason: decline.reason(), detail }
                 }
-                // By a relay, which has looked at the update in this coordinator's place.
+                // A relay validated and rejected the update on this coordinator's behalf.
                 reason => Event::Rejected { worker, round, reason, detail },
             };
             (decline.run, Command::Machine(event))
@@ -308,11 +308,11 @@ async fn forward(service: &Service, worker: &str, said: Said) {
     }
 }
 
-/// The last secure round in which a worker has taken part, if that is why it declines what it is asked for.
+/// Returns the last secure round in which a worker took part, if that is why it declines a request.
 fn ahead(said: &Said) -> Option<u64> {
     let (last, first) = match said {
         Said::Decline(said) if said.reason() == DeclineReason::Secure => (said.last, said.round),
-        // It has taken part in the round that it votes for.
+        // A helper has legitimately taken part in the round that it answers for.
         Said::Vote(v1::Vote { round, last, .. }) | Said::Shares(v1::Shares { round, last, .. }) => {
             (*last, round.saturating_add(1))
         }
@@ -321,7 +321,7 @@ fn ahead(said: &Said) -> Option<u64> {
     last.filter(|last| *last >= first)
 }
 
-/// The answer of a worker that was asked to help to take masks off, or its objection.
+/// Converts a helper's vote, shares or objection to a command for the run.
 fn helped(worker: String, round: u64, answer: Answer, objection: &str) -> Command {
     let objection: String = objection.chars().take(512).collect();
     let answer = if objection.is_empty() { answer } else { Answer::Objection(objection) };

@@ -1,5 +1,5 @@
-//! Training a run again without one of its workers, on an operator's word: the new run, and the old one that gives way
-//! to it. What is left to do follows from the records alone, so that a restart goes on with it.
+//! Client unlearning at an operator's request: starts a new run without the worker, and retires the old run.
+//! The remaining work follows from the stored records, so it continues after a restart.
 
 use super::{
     Service, draining, find_run,
@@ -26,10 +26,10 @@ use proto::{
 use std::time::Duration;
 use tonic::Status;
 
-/// Pause before a run that is still writing is asked again to give way.
+/// The delay before a run that is still writing is asked again to retire.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Answer to an operator, and the run that follows from it unless only the answer is wanted.
+/// The reply to the operator, and the new run unless this is a dry run.
 type Planned = (v1::Retraining, Option<Prepared>);
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
@@ -42,7 +42,7 @@ fn refused(error: RetrainError) -> Status {
     code.status(error.to_string())
 }
 
-/// Trains a run again without a worker, or tells what that would mean.
+/// Retrains a run without a worker, or in a dry run only reports what that would involve.
 pub(super) async fn forget(
     service: &Service,
     peer: &Peer,
@@ -55,7 +55,7 @@ pub(super) async fn forget(
     let _one_at_a_time = service.submission.lock().await;
     let is_over = old.has_ended();
     if is_over && !request.dry_run {
-        // A run that is under way makes room for the new one.
+        // Only an ended run needs this check, because an active one is cancelled and frees its slot.
         check_room(&service.parts)?;
     }
     let planning = service.clone();
@@ -71,7 +71,7 @@ pub(super) async fn forget(
     Ok(told)
 }
 
-/// Decides from where the run is trained again, and makes the new one. On a blocking thread.
+/// Plans the retraining and prepares the new run. Call on a blocking thread.
 fn plan(service: &Service, run: &str, wanted: &v1::ForgetWorkerRequest) -> Result<Planned, Status> {
     let runs = service.parts.store.runs().map_err(store_failed)?;
     let record = runs.iter().find(|record| record.id == run);
@@ -113,7 +113,7 @@ fn plan(service: &Service, run: &str, wanted: &v1::ForgetWorkerRequest) -> Resul
     Ok((told, Some((record, aggregator))))
 }
 
-/// A run that begins with its first round.
+/// Prepares a run that starts from round 0.
 fn begin_anew(service: &Service, plan: &Retraining<'_>) -> Result<Prepared, Status> {
     let first = match plan.beginning() {
         Beginning::Own => First::Own,
@@ -122,7 +122,7 @@ fn begin_anew(service: &Service, plan: &Retraining<'_>) -> Result<Prepared, Stat
     prepare(service, plan.spec(), first)
 }
 
-/// A run that goes on with a state that the old one has kept.
+/// Prepares a run that continues from a checkpoint of the old one.
 fn go_on_with_state(store: &Store, old: &RunRecord, plan: &Retraining<'_>) -> Result<RunRecord, Status> {
     let state = old.history.kept.get(&plan.from).cloned().unwrap_or_default();
     let then = RunRecord { vectors: state.vectors, ..old.clone() };
@@ -137,8 +137,8 @@ fn go_on_with_state(store: &Store, old: &RunRecord, plan: &Retraining<'_>) -> Re
     })
 }
 
-/// ε that a private run promises each client, and ε that it adds to its ledger if trained again; refuses if the
-/// budget has no room for that.
+/// Returns a private run's per-client ε, and the ε that retraining would add to its ledger. Fails if that
+/// exceeds the budget.
 fn price(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option<f64>, Option<f64>), Status> {
     let handle = find_run(&parts.fleet, run)?;
     let Some(aggregator) = handle.shared.privacy.aggregator() else { return Ok((None, None)) };
@@ -151,7 +151,7 @@ fn price(parts: &RunContext, run: &str, spec: &RunSpec) -> Result<(Option<f64>, 
     Ok((promised, aggregator.adds(&journal, spec.rounds)))
 }
 
-/// Makes the new run durable and sets it going. The audit log has the order before anything follows from it.
+/// Persists and starts the new run. The request is written to the audit log first.
 fn begin_again(
     service: &Service,
     peer: &Peer,
@@ -182,7 +182,7 @@ fn begin_again(
     start_run(service, record, aggregator)
 }
 
-/// Refuses to go on with a run that is trained again without a worker.
+/// Rejects a request to continue a run that is being, or has been, retrained without a worker.
 pub(super) fn check_place(fleet: &Fleet, run: &RunHandle) -> Result<(), Status> {
     let id = &run.shared.id;
     let has_place = |other: &&RunHandle| {
@@ -197,8 +197,8 @@ pub(super) fn check_place(fleet: &Fleet, run: &RunHandle) -> Result<(), Status> 
     Err(ErrorCode::State.status(text))
 }
 
-/// Ends the run whose place a new one takes, and deletes its models once the new one is done; then, or when the
-/// coordinator stops, there is nothing left to do.
+/// Cancels the replaced run, and deletes its models once the new run has finished. Returns early if the
+/// coordinator stops.
 pub(super) async fn take_place(parts: RunContext, new: RunHandle, replaced: Replaced) {
     tokio::select! {
         biased;
@@ -221,7 +221,7 @@ async fn replace(fleet: &Fleet, new: RunHandle, replaced: Replaced) {
         };
         match state {
             RunState::Finished | RunState::Exhausted => break digest,
-            // The old models stay.
+            // The retraining was cancelled, so the old models are kept.
             RunState::Cancelled => return,
             _ => {}
         }

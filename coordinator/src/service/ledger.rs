@@ -1,4 +1,4 @@
-//! The privacy ledgers over the wire, and what a submission must satisfy to be promised anything.
+//! Serves the privacy ledgers to operators, and checks that a submitted run fits the budget.
 
 use super::Service;
 use crate::{
@@ -17,7 +17,7 @@ use proto::{
 use std::sync::Arc;
 use tonic::Status;
 
-/// Longest reason of a reset, in characters.
+/// The maximum length of the reason for a reset, in characters.
 const REASON_MAX: usize = 500;
 
 fn store_error(error: &StoreError) -> Status {
@@ -28,7 +28,8 @@ fn ledger(journal: &Journal) -> v1::Ledger {
     v1::Ledger { dataset: journal.dataset().to_owned(), journal: journal.export() }
 }
 
-/// State that a private run starts with, if all of its rounds fit the budget. On a blocking thread.
+/// Checks that all rounds of a private run fit the budget, and returns its initial privacy state. Call on a
+/// blocking thread.
 pub(super) fn promise(
     parts: &RunContext,
     aggregator: &PrivateAggregator,
@@ -36,7 +37,8 @@ pub(super) fn promise(
 ) -> Result<PrivacyState, Status> {
     let refuse = |detail: String| ErrorCode::Spec.status(format!("privacy: {detail}"));
     let privacy = aggregator.spec();
-    // Before the ledger is read: what a run pays meanwhile counts twice rather than not at all.
+    // List the runs before reading the ledger, so that a concurrent charge is counted twice instead of
+    // missed.
     let runs: Vec<_> = paying_from(&parts.fleet, &spec.data.name).collect();
     let known = parts.store.journal(&spec.data.name).map_err(|error| store_error(&error))?;
     if let Some(journal) = &known
@@ -56,7 +58,7 @@ pub(super) fn promise(
     aggregator.start().map_err(|error| ErrorCode::Store.status(error.to_string()))
 }
 
-/// Writes a run's first record, with what it pays before its first round.
+/// Writes a run's first record, together with the privacy cost that is charged in advance.
 pub(super) fn save_first(
     store: &Store,
     record: &RunRecord,
@@ -76,7 +78,7 @@ pub(super) fn save_first(
     }
 }
 
-/// Private runs under way on a data set.
+/// Returns the active private runs on a dataset.
 fn paying_from(fleet: &Fleet, dataset: &str) -> impl Iterator<Item = RunHandle> {
     fleet.runs().into_iter().filter(move |run| {
         run.shared.privacy.aggregator().is_some() && run.shared.spec.data.name == dataset && !run.has_ended()
@@ -111,7 +113,7 @@ pub(super) async fn reset(
         let text = format!("a reset needs its reason, 1 to {REASON_MAX} characters: it is kept for ever");
         return Err(ErrorCode::Malformed.status(text));
     }
-    // No run may be submitted meanwhile.
+    // Block submissions during the reset.
     let _one_at_a_time = service.submission.lock().await;
     if let Some(run) = paying_from(service.fleet(), &dataset).next() {
         let id = &run.shared.id;

@@ -1,4 +1,5 @@
-//! Workers that know more than the coordinator: its folder was put back from an older copy.
+//! Handles workers that know more rounds than the coordinator, which means that its data directory was
+//! restored from an older copy.
 
 use super::Service;
 use crate::{
@@ -10,12 +11,12 @@ use crate::{
 };
 use proto::{digest::Digest, names::RunId, spec::RunSpec, v1::HeardRun};
 
-/// Runs that are compared at a greeting.
+/// The maximum number of runs that are compared when a worker connects.
 const RUNS_MAX: usize = 32;
-/// Runs whose comparison is remembered.
+/// The maximum number of runs whose comparison is cached.
 const COMPARED_MAX: usize = 10_000;
 
-/// Compares what a worker has heard with what is stored, before it takes part in anything.
+/// Compares the rounds that a worker knows with the store, before the worker joins any run.
 pub(super) async fn learn_of_lost(service: &Service, worker: &str, heard: Vec<HeardRun>) {
     let history = service.parts.store.history();
     let newer = |heard: &HeardRun| {
@@ -38,7 +39,8 @@ pub(super) async fn learn_of_lost(service: &Service, worker: &str, heard: Vec<He
     }
 }
 
-/// Notes what the store lacks, and pays for what it has released. On a blocking thread.
+/// Records the rounds that the store lacks, and charges their releases to the ledger. Call on a blocking
+/// thread.
 fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), StoreError> {
     let name = name(&heard);
     let HeardRun { run, rounds, spec, length, .. } = heard;
@@ -62,7 +64,8 @@ fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), Store
     let run = heard.run;
     let active = |handle: &RunHandle| handle.shared.id == run && !handle.has_ended();
     if let Some(handle) = service.fleet().run(&run).filter(|handle| is_correlated && active(handle)) {
-        // Its noise belongs to the round: on another sum it would leave the difference of both bare.
+        // Correlated noise is fixed per round. Reusing it on a different sum would reveal the difference of
+        // the two sums.
         let reason = format!(
             "a restored backup lacks rounds of it that were released, and its noise must not be used twice; \
              begin another run with its model: `starling run submit FILE --from {run}`"
@@ -98,7 +101,7 @@ fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), Store
     Ok(())
 }
 
-/// Name under which a run is noted: one for each cost that is claimed.
+/// Returns the key under which a claim is recorded. Each claimed run file gets a separate key.
 fn name(heard: &HeardRun) -> String {
     if heard.spec.is_empty() {
         return heard.run.clone();
@@ -106,10 +109,11 @@ fn name(heard: &HeardRun) -> String {
     format!("{} {}", heard.run, Digest::of(heard.spec.as_bytes()))
 }
 
-/// Payments of a private run before its first round and for each; `None` if it promises nothing.
+/// Returns a private run's charge before the first round and its charge per round. Returns `None` if the run
+/// is not private or the claim is invalid.
 fn payments(spec: &str, length: u64, rounds: u64) -> Option<[Payment; 2]> {
     let spec = RunSpec::from_json(spec).ok()?;
-    // No worker can charge more than a whole run.
+    // A worker's claim can never cost more than a whole run.
     if rounds > spec.rounds {
         return None;
     }

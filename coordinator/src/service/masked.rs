@@ -1,4 +1,4 @@
-//! Receiving a masked update: any bits may be in it, so that only lengths, digest and tags can be vetted.
+//! Receives a masked update. Its values look random, so only its lengths, digest and tags can be validated.
 
 use super::upload::{Received, Replies, receive, refuse};
 use crate::{
@@ -21,7 +21,7 @@ use proto::{
     },
 };
 
-/// Receives an update that the run wants, after its header, and decides; `None` when the stream broke before that.
+/// Receives a masked update that the run expects. Returns the decision, or `None` if the stream broke first.
 pub(super) async fn take(
     run: &RunHandle,
     header: &UploadHeader,
@@ -30,7 +30,7 @@ pub(super) async fn take(
 ) -> Option<Decision> {
     let worker = header.worker.clone();
     let round = header.round;
-    // Drawn before the first assignment.
+    // The masking group is formed before the round's first assignment.
     let circle = run.shared.circle.of(round)?;
     let digest = match vet(header, &circle, run.shared.spec.lr(round)) {
         Ok(digest) => digest,
@@ -54,7 +54,7 @@ pub(super) async fn take(
     decision
 }
 
-/// Names, lengths and elements of the vectors in a masked update.
+/// Returns the names, lengths and element types of the vectors in a masked update.
 fn shapes(circle: &Circle) -> [(&'static str, usize, ElementType); 2] {
     [
         (RING, circle.terms().length as usize, element(circle.terms().width)),
@@ -62,7 +62,7 @@ fn shapes(circle: &Circle) -> [(&'static str, usize, ElementType); 2] {
     ]
 }
 
-/// Checks all that a header can tell, and that it tells nothing of the update; gives the payload's digest.
+/// Validates the header and checks that it reveals nothing about the update. Returns the payload's digest.
 fn vet(header: &UploadHeader, circle: &Circle, lr: f32) -> Result<Digest, Refusal> {
     let expected = shapes(circle);
     let is_same = header.vectors.len() == expected.len()

@@ -1,4 +1,4 @@
-//! The gRPC services: they check what comes from outside, and turn it into events and back.
+//! The gRPC services. They validate requests, convert them to commands for the runs, and send the replies.
 
 mod access;
 mod backup;
@@ -40,19 +40,19 @@ use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-/// Both services over one coordinator.
+/// The state behind all gRPC services of one coordinator.
 #[derive(Clone)]
 pub(crate) struct Service {
     pub(crate) parts: RunContext,
-    /// Tasks of live sessions, transfers and runs; the coordinator waits for them when it stops.
+    /// The tasks of sessions, transfers and runs. The coordinator waits for them on shutdown.
     pub(crate) tasks: TaskTracker,
-    /// One submission at a time: numbers are given in order.
+    /// Serialises submissions, so that run numbers are assigned in order.
     pub(crate) submission: Arc<Mutex<()>>,
-    /// Models that runs are to begin with.
+    /// Uploaded initial models that wait for their runs.
     pub(crate) arrivals: Arc<Arrivals>,
-    /// Rounds of runs up to which nothing is missing here that workers know, or it was noted.
+    /// For each run, the round up to which workers' claims have been checked for a rollback.
     pub(crate) compared: Arc<std::sync::Mutex<BTreeMap<String, u64>>>,
-    /// Present if this is a relay: another coordinator is above it, which has the runs.
+    /// Present if this process is a relay for an upstream coordinator.
     pub(crate) relay: Option<Arc<Relay>>,
 }
 
@@ -61,13 +61,13 @@ impl Service {
         &self.parts.fleet
     }
 
-    /// Rounds up to which each run was compared: thousands of workers say the same.
+    /// Locks the cache of checked claims, which avoids repeating the check for thousands of workers.
     fn compared(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
         self.compared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Finds a run by its id or its name, or says which runs there are.
+/// Finds a run by id or name. The error lists the known runs.
 fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
     fleet.run(id).ok_or_else(|| {
         let short: String = id.chars().take(80).collect();
@@ -87,13 +87,13 @@ fn find_run(fleet: &Fleet, id: &str) -> Result<RunHandle, Status> {
     })
 }
 
-/// A run with its state, for a choice between several.
+/// Formats a run's id and state, for an error about an ambiguous name.
 fn in_words(run: &RunHandle) -> String {
     let summary = run.summary.borrow();
     format!("{} ({})", summary.id, page::describe::state(summary.state))
 }
 
-/// Caller of a request.
+/// Returns the caller of a request.
 fn peer_of<T>(request: &tonic::Request<T>) -> Result<crate::transport::Peer, Status> {
     let peer = request.extensions().get().cloned();
     peer.ok_or_else(|| Status::internal("a connection without its description"))

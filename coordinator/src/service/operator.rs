@@ -1,4 +1,4 @@
-//! `starling.v1.Operator`: submitting, watching and steering runs.
+//! The `starling.v1.Operator` service: submits, watches and controls runs.
 
 use super::{
     Service,
@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Events read from the store at a time.
+/// The number of events read from the store at a time.
 const PAGE: usize = 256;
 
 type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -230,7 +230,7 @@ impl Operator for Service {
     }
 }
 
-/// Lets every worker begin with an empty client state when a run is resumed.
+/// Requests a reset of all client states for a run that is about to be resumed.
 async fn reset_states(run: &RunHandle, state: RunState) -> Result<(), Status> {
     let id = &run.shared.id;
     check_reset(&run.shared).map_err(|why| ErrorCode::State.status(format!("run `{id}` {why}")))?;
@@ -243,7 +243,7 @@ async fn reset_states(run: &RunHandle, state: RunState) -> Result<(), Status> {
     Ok(())
 }
 
-/// Sends a run's log from a sequence number on, then live, until the run has ended.
+/// Streams a run's event log from a sequence number, and follows it until the run ends.
 async fn follow(
     store: &Arc<Store>,
     run: RunHandle,

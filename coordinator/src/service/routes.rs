@@ -1,5 +1,5 @@
-//! `starling.v1.Fleet` as HTTP/2 sees it. Sessions go through tonic's codec; the calls that move vectors
-//! read and write their messages without its copies (`proto::messages`).
+//! The HTTP/2 routes of `starling.v1.Fleet`. Sessions use tonic's codec. Uploads and downloads use
+//! `proto::messages` instead, to avoid its copies.
 
 use super::{Service, draining, fleet, upload};
 use crate::transport::Peer;
@@ -27,7 +27,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// Routes calls to a coordinator's service.
+/// Routes `Fleet` calls to the coordinator's service.
 #[derive(Clone)]
 pub(crate) struct FleetRoutes(pub(crate) Service);
 
@@ -118,7 +118,7 @@ fn response(body: Body) -> http::Response<Body> {
     response
 }
 
-/// Chunks, and how it ended.
+/// Builds a gRPC response body from a stream of chunks, followed by the status trailers.
 fn chunks_body(chunks: impl Stream<Item = Result<Chunk, Status>> + Send + 'static) -> Body {
     let frames = chunks.map(Some).chain(stream::iter([None])).scan(false, |ended, next| {
         let frames = match next {

@@ -1,11 +1,11 @@
-//! Server steps that no formula says: a run that has one is taken only where a process computes it.
+//! Checks that a custom algorithm whose server step runs in an external process has that process configured.
 
 use crate::{ModelHost, host::missing_server_step};
 use algorithms::own::Program;
 use proto::{spec::RunSpec, v1::ErrorCode};
 use tonic::Status;
 
-/// Refuses a run whose server step nobody here computes.
+/// Rejects a run whose external server step is not configured on this coordinator.
 pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> {
     let program = spec.algorithm.program().filter(Program::is_beside);
     let Some(Program { name, .. }) = program.filter(|_| host.server_step(spec).is_none()) else {

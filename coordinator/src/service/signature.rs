@@ -16,7 +16,7 @@ use proto::{
 };
 use tonic::Status;
 
-/// Refuses a signature that is not one of this run file.
+/// Rejects a signature that does not belong to this run file.
 pub(super) fn check_submission(signature: &RunSignature, run_file: &RunSpec) -> Result<(), Status> {
     if signed_spec(signature)? == signed_form(run_file) {
         return Ok(());
@@ -45,7 +45,7 @@ pub(super) async fn sign(
     Ok(summary)
 }
 
-/// The specification in a valid signature.
+/// Verifies a signature and returns the run file that it signs.
 fn signed_spec(signature: &RunSignature) -> Result<RunSpec, Status> {
     let RunSignature { spec, key, signature } = signature;
     if spec.len() > SIGNED_SPEC_BYTES {

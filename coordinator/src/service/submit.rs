@@ -1,4 +1,5 @@
-//! Accepting a run: its file, what it begins with, what it promises, its first record.
+//! Accepts a new run: validates its run file, finds its initial model, checks its privacy budget and writes
+//! its first record.
 
 use super::{
     Service, best, draining, find_run,
@@ -27,10 +28,10 @@ use proto::{
 use std::sync::Arc;
 use tonic::Status;
 
-/// Errors of the system for a full disk, a file that is too large, and a quota that is used up.
+/// The operating system's errors for a full disk, an oversized file and an exhausted quota.
 const NO_ROOM: [&str; 3] = ["os error 28)", "os error 27)", "os error 122)"];
 
-/// A run that can be stored, and the aggregator that keeps its promise.
+/// A run that is ready to be stored, and its privacy mechanism if it has one.
 pub(super) type Prepared = (RunRecord, Option<Arc<PrivateAggregator>>);
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
@@ -43,7 +44,7 @@ pub(super) fn store_failed(error: StoreError) -> Status {
     ErrorCode::Store.status(error.to_string())
 }
 
-/// Accepts a run file, or refuses it with the reason.
+/// Validates a run file and starts the run.
 pub(super) async fn submit(
     service: &Service,
     peer: &Peer,
@@ -82,7 +83,7 @@ pub(super) async fn submit(
     Ok(RunSummary { notes, ..summary })
 }
 
-/// Lets a failed run go on after its last committed round.
+/// Resumes a failed run after its last committed round.
 pub(super) async fn revive(service: &Service, peer: &Peer, run: &RunHandle) -> Result<RunSummary, Status> {
     let _one_at_a_time = service.submission.lock().await;
     check_place(service.fleet(), run)?;
@@ -93,7 +94,7 @@ pub(super) async fn revive(service: &Service, peer: &Peer, run: &RunHandle) -> R
     Ok(summary)
 }
 
-/// Gives a finished run more rounds.
+/// Adds rounds to a finished run.
 pub(super) async fn extend(
     service: &Service,
     peer: &Peer,
@@ -112,7 +113,7 @@ pub(super) async fn extend(
     Ok(summary)
 }
 
-/// Lets health tell that runs cannot be stored, until the disk has more room.
+/// If the error indicates a full disk, reports the store as unhealthy until more space is free.
 pub(super) fn note_full_disk(service: &Service, status: &Status) {
     let health = &service.parts.health;
     let is_full = NO_ROOM.iter().any(|error| status.message().contains(error));
@@ -125,7 +126,7 @@ pub(super) fn note_full_disk(service: &Service, status: &Status) {
     service.tasks.spawn(waiting);
 }
 
-/// Refuses another active run beyond the operator's limit.
+/// Rejects another active run if `runs_max` is reached.
 pub(super) fn check_room(parts: &RunContext) -> Result<(), Status> {
     let active = parts.fleet.runs().iter().filter(|run| !run.has_ended()).count();
     if active < parts.config.runs_max {
@@ -135,12 +136,12 @@ pub(super) fn check_room(parts: &RunContext) -> Result<(), Status> {
     Err(ErrorCode::Limit.status(detail))
 }
 
-/// Finds the model and writes its vectors. On a blocking thread.
+/// Builds a new run's record and stores its initial model. Call on a blocking thread.
 pub(super) fn prepare(service: &Service, mut spec: RunSpec, first: First) -> Result<Prepared, Status> {
     if let First::Run(run) = &first
         && spec.asks_for_schema()
     {
-        // Its inputs mean what they meant there.
+        // Reuse the source run's schema, so that the model's inputs keep their meaning.
         spec.data.schema.clone_from(&find_run(service.fleet(), run)?.shared.spec.data.schema);
     }
     best::check(&spec, service.parts.host.as_ref())?;
@@ -171,7 +172,7 @@ pub(super) fn prepare(service: &Service, mut spec: RunSpec, first: First) -> Res
     Ok((record, aggregator.map(Arc::new)))
 }
 
-/// Sets the task of a stored run going.
+/// Starts the actor of a stored run.
 pub(crate) fn restart_run(service: &Service, record: RunRecord) -> Result<RunSummary, Status> {
     let algorithm = record.spec.make_algorithm().map_err(wrong)?;
     let aggregator =

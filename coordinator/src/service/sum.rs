@@ -1,4 +1,5 @@
-//! Receiving the sum of a relay: its header is vetted before any byte is accepted, its elements before they are added.
+//! Receives a relay's sum. The header is validated before the payload is accepted, and the elements before
+//! they are added.
 
 use super::upload::{Received, Replies, receive};
 use crate::{
@@ -20,7 +21,7 @@ use proto::{
     },
 };
 
-/// Receives a sum for a known run after its header, and decides; `None` when the stream broke before that.
+/// Receives a sum for a known run. Returns the decision, or `None` if the stream broke first.
 pub(super) async fn take(
     run: &RunHandle,
     header: &UploadHeader,
@@ -72,7 +73,7 @@ pub(super) async fn take(
     decision
 }
 
-/// Checks all that a header can tell of a sum; gives the updates in it.
+/// Validates a sum's header, and returns the updates that it lists.
 fn vet(run: &RunHandle, header: &UploadHeader) -> Result<(Vec<Counted>, Vec<UploadFacts>), Refusal> {
     if !adds_up(&run.shared.spec) {
         let detail = "this run needs its updates one by one";

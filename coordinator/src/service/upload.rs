@@ -1,5 +1,6 @@
-//! Receiving an update: offer, place, chunks, vetting, fold, verdict. One function per step, each of
-//! which can end in a named reason.
+//! Receives an update: asks the run whether it is wanted, allocates space, receives the chunks, validates the
+//! values, passes them to the run and replies with the verdict. Each step can reject the update with a
+//! specific reason.
 
 use super::{Service, masked, sum, weights::take_first};
 use crate::{
@@ -36,7 +37,7 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Time after which a call that was given up looks closed from this side.
+/// How long it takes for a call that the worker cancelled to appear closed on this side.
 const CLOSING: Duration = Duration::from_millis(100);
 
 pub(crate) type Replies = mpsc::Sender<Result<UploadReply, Status>>;
@@ -45,13 +46,13 @@ pub(crate) type Replies = mpsc::Sender<Result<UploadReply, Status>>;
 pub(super) enum Received {
     Whole(Arrived),
     Refused(Refusal),
-    /// The round went on without it.
+    /// The round closed, or the update was otherwise decided, during the transfer.
     Decided(Decision),
-    /// The stream broke, and what was received is parked; or the disk did, and it is lost.
+    /// The stream broke and the partial upload is kept, or the disk failed and it is lost.
     Broken,
 }
 
-/// Serves one upload stream to its verdict.
+/// Serves one upload stream until its verdict is sent.
 pub(super) async fn serve(
     service: &Service,
     peer: &Peer,
@@ -67,7 +68,7 @@ pub(super) async fn serve(
             let _ = replies.send(Err(status)).await;
             return;
         }
-        // Said to whoever still listens; what cannot be decoded has its own words.
+        // Return the error in case the client still listens. A decoding error has its own message.
         Ok(Err(status)) => return drop(replies.send(Err(status)).await),
         Err(_) => {
             let text = format!("no header within {} s", limits::STALL.as_secs());
@@ -89,8 +90,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Whether a caller may send updates of these workers: one of its own, or as a relay their sum, whose vectors only it has
-/// vetted.
+/// Checks that the caller may send these workers' updates. Only a relay may send a sum, because it alone has
+/// validated the single updates.
 fn may_send(service: &Service, peer: &Peer, header: &UploadHeader, workers: &[&str]) -> Result<(), String> {
     let is_relay = peer.identity.as_ref().is_none_or(|identity| identity.role == Role::Relay);
     if !header.summed.is_empty() && (!is_relay || service.relay.is_some()) {
@@ -99,8 +100,8 @@ fn may_send(service: &Service, peer: &Peer, header: &UploadHeader, workers: &[&s
     workers.iter().try_for_each(|worker| speaks_for(peer, worker))
 }
 
-/// Takes arriving frames for signs of life of those who trained them, without an end: on a slow line their heartbeats
-/// wait behind them.
+/// Treats arriving frames as heartbeats of these workers, whose real heartbeats queue behind the upload on a
+/// slow connection. Never returns.
 async fn listen(service: &Service, workers: &[&str], frames: &AtomicU64) {
     let mut seen = 0;
     loop {
@@ -152,7 +153,7 @@ async fn answer(
     }
 }
 
-/// Receives an upload to a known run after its header, and decides; `None` when the stream broke before that.
+/// Receives an update for a known run and returns the decision, or `None` if the stream broke first.
 async fn take(
     run: &RunHandle,
     header: &UploadHeader,
@@ -224,9 +225,9 @@ pub(super) async fn receive(
             Ok(Ok(Some(_))) => {
                 return Received::Refused(Refusal::new(RejectReason::Chunk, "expected a chunk"));
             }
-            // A call that the worker gave up ends like one that it finished, but nobody listens any more.
+            // A cancelled call ends like a finished one, except that the reply channel closes.
             Ok(Ok(None)) if tokio::time::timeout(CLOSING, replies.closed()).await.is_err() => break,
-            // Nothing would drop a part that is parked after the run's end.
+            // Do not keep a partial upload after the run has ended, because nothing would free it.
             Ok(Ok(None) | Err(_)) | Err(_) if run.has_ended() => return Received::Broken,
             Ok(Ok(None) | Err(_)) | Err(_) => {
                 run.shared.park(&header.worker, header.round, incoming);
@@ -238,7 +239,7 @@ pub(super) async fn receive(
             return Received::Refused(Refusal::new(error.reason(), error.to_string()));
         }
         if let Err(error) = incoming.settle().await {
-            // It is offered again.
+            // The worker uploads it again.
             run.shared.note_failure(&error);
             return Received::Broken;
         }
@@ -252,14 +253,14 @@ pub(super) async fn receive(
     }
 }
 
-/// Bytes that a transfer has moved in the present window of [`limits::STALL`].
+/// Measures a transfer's progress in the current window of [`limits::STALL`].
 struct Pace {
     since: Instant,
     from: u64,
 }
 
 impl Pace {
-    /// Ends a transfer that moved too little by the end of a window, or whose round is over.
+    /// At the end of each window, aborts a transfer that is too slow or no longer wanted.
     async fn look(
         &mut self,
         run: &RunHandle,
@@ -304,7 +305,7 @@ async fn deliver(
     let round = header.round;
     let upload = Box::new(Contribution::Update(Delivery { worker, round, facts, fold_facts, payload }));
     let decision = run.ask(|reply| Command::Deliver { upload, reply }).await;
-    // The payload was kept until it was folded: only now may the next one come.
+    // Hold the slot until the payload is aggregated, so that the limit on concurrent uploads bounds memory.
     drop(slot);
     decision
 }

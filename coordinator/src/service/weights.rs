@@ -1,5 +1,5 @@
-//! Receiving what a run begins with: a header that says what the model is made of, then its values, from where a
-//! broken transfer stopped. Operators offer it before they submit a run; workers are asked for it.
+//! Receives a run's initial model: a header that lists its tensors, then the values. An interrupted transfer
+//! can be resumed. Operators upload a model before they submit a run, and workers upload one on request.
 
 use super::Service;
 use crate::{
@@ -29,14 +29,14 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Models that are received at the same time: each may be as large as memory.
+/// The number of models that may be received concurrently. Each can take a large part of the memory.
 const PLACES: usize = 2;
-/// Time after which weights that nobody came back for are dropped.
+/// How long unclaimed weights and partial uploads are kept.
 const KEPT: Duration = Duration::from_mins(10);
 
 pub(super) type Replies = mpsc::Sender<Result<UploadReply, Status>>;
 
-/// Models that wait for their run, and parts of those whose transfer broke.
+/// Uploaded models that wait for their run, and partial uploads of models.
 #[derive(Debug)]
 pub(crate) struct Arrivals {
     places: Semaphore,
@@ -63,7 +63,7 @@ impl Arrivals {
         waiting
     }
 
-    /// Hands out a model that was offered.
+    /// Removes and returns the uploaded model with this digest.
     pub(super) fn take(&self, digest: Digest) -> Option<FirstModel> {
         let whole = &mut self.waiting().whole;
         let at = whole.iter().position(|(_, held, _)| *held == digest)?;
@@ -90,14 +90,15 @@ impl Arrivals {
         }
     }
 
-    /// The part of a transfer that has arrived, or nothing of so many scalars.
+    /// Returns the partial upload with this digest, or an empty buffer of `length` elements.
     fn begun(&self, digest: Digest, length: usize) -> Assembler {
         let broken = &mut self.waiting().broken;
         let at = broken.iter().position(|(_, part)| part.announced() == digest);
         at.map_or_else(|| Assembler::growing(length, digest), |at| broken.swap_remove(at).1)
     }
 
-    /// Takes a model after its header; `None` when the stream broke: the rest may follow on another one.
+    /// Receives a model after its header. Returns `None` if the stream broke, in which case the upload can be
+    /// resumed.
     pub(super) async fn receive(
         &self,
         header: &UploadHeader,
@@ -163,7 +164,7 @@ fn check_finite(model: &FirstModel) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The last reply.
+/// Builds the final reply of an upload.
 pub(super) fn verdict(outcome: Result<Outcome, Refusal>) -> UploadReply {
     let verdict = match outcome {
         Ok(outcome) => UploadVerdict { outcome: outcome.into(), ..UploadVerdict::default() },
@@ -174,7 +175,7 @@ pub(super) fn verdict(outcome: Result<Outcome, Refusal>) -> UploadReply {
     UploadReply { body: Some(Reply::Verdict(verdict)) }
 }
 
-/// Serves an operator's offer to its verdict.
+/// Serves an operator's upload of initial weights.
 pub(super) async fn take_offer(
     service: &Service,
     mut inbound: impl Stream<Item = Result<UploadRequest, Status>> + Unpin,
@@ -205,7 +206,7 @@ pub(super) async fn take_offer(
     let _ = replies.send(Ok(verdict(outcome))).await;
 }
 
-/// Serves a worker that was asked for a run's model to its verdict.
+/// Serves the upload of a worker that was asked for a run's initial model.
 pub(super) async fn take_first(
     service: &Service,
     header: &UploadHeader,
@@ -228,7 +229,8 @@ pub(super) async fn take_first(
     }
 }
 
-/// `None` when the stream or the store broke: the worker offers it again.
+/// Receives a worker's initial model. Returns `None` if the stream or the store failed, and the worker then
+/// retries.
 async fn first_of(
     service: &Service,
     header: &UploadHeader,
@@ -258,7 +260,7 @@ async fn first_of(
     }
 }
 
-/// Looks again when what has arrived is no longer kept.
+/// Schedules the removal of expired uploads.
 fn drop_later(service: &Service) {
     let stop = service.parts.stop.clone();
     let arrivals = Arc::clone(&service.arrivals);

@@ -1,5 +1,5 @@
-//! The durable side of who may speak: tokens, holders, revocations, and the audit log, changed together
-//! in one transaction.
+//! Persists access control: join tokens, certificate subjects, revocations and the audit log. One transaction
+//! can change all of them.
 
 use super::{StoreError, backup::Copying, decode, encode, handle::Handle};
 use crate::access::audit::{self, Entry, Note};
@@ -13,7 +13,7 @@ const HOLDERS: TableDefinition<&str, &[u8]> = TableDefinition::new("holders");
 const REVOKED: TableDefinition<&str, u64> = TableDefinition::new("revoked");
 const AUDIT: TableDefinition<u64, &[u8]> = TableDefinition::new("audit");
 
-/// Holder of certificates: a name in a role.
+/// The subject of a certificate: a role and a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Holder {
     /// Role in the federation.
@@ -27,20 +27,20 @@ pub struct Holder {
 pub struct TokenRecord {
     /// Digest of the token's secret.
     pub digest: String,
-    /// Role that the token gives.
+    /// The role that the token grants.
     pub role: Role,
-    /// The holder's name, if the token prescribes it, or with `*` at the end how it begins.
+    /// The required name of the subject, if any. A trailing `*` makes it a prefix.
     pub name: Option<String>,
-    /// Seconds since 1970.
+    /// The expiry time, in seconds since 1970.
     pub expires: u64,
-    /// Operator who made the token.
+    /// The operator who created the token.
     pub creator: String,
-    /// Digest of the last key that may be enrolled with it.
+    /// The digest of the key that used the token up, if one has.
     pub used: Option<String>,
-    /// Machines that may join with it.
+    /// The number of machines that may join with the token.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub uses: u32,
-    /// Digests of the keys that were enrolled with it, and the names that they have.
+    /// The names enrolled with the token, by key digest.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<String, String>,
 }
@@ -55,12 +55,13 @@ fn is_one(uses: &u32) -> bool {
 }
 
 impl TokenRecord {
-    /// Machines that may still join.
+    /// Returns how many more machines may join.
     pub fn left(&self) -> u32 {
         if self.used.is_some() { 0 } else { self.uses.saturating_sub(self.keys.len() as u32) }
     }
 
-    /// Whether a key may be enrolled under a name: it is new and there is room, or its answer was lost.
+    /// Returns whether a key may enrol under this name: either the token has uses left, or this is a retry of
+    /// an earlier enrolment.
     pub fn admits(&self, key: &str, name: &str) -> bool {
         match self.keys.get(key) {
             Some(enrolled) => enrolled == name,
@@ -68,7 +69,7 @@ impl TokenRecord {
         }
     }
 
-    /// The token after a key was enrolled with it.
+    /// Returns the token after recording an enrolment.
     #[must_use]
     pub fn enrolled(mut self, key: String, name: String) -> Self {
         self.keys.insert(key.clone(), name);
@@ -79,7 +80,7 @@ impl TokenRecord {
     }
 }
 
-/// A holder of certificates, as the store knows it.
+/// The stored state of a certificate subject.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRecord {
     /// Digest of the newest key.
@@ -88,11 +89,11 @@ pub struct HolderRecord {
     pub serial: Serial,
     /// Time at which the newest certificate was issued, in seconds since 1970.
     pub issued: u64,
-    /// End of the newest certificate, in seconds since 1970.
+    /// The expiry time of the newest certificate, in seconds since 1970.
     pub not_after: u64,
 }
 
-/// The tables inside one transaction.
+/// The access tables, opened in one write transaction.
 pub struct AccessTables<'t> {
     tokens: Table<'t, &'static str, &'static [u8]>,
     holders: Table<'t, &'static str, &'static [u8]>,
@@ -118,7 +119,7 @@ fn holder(key: &str) -> Result<Holder, StoreError> {
 }
 
 impl AccessTables<'_> {
-    /// A token by its id.
+    /// Looks up a token by id.
     pub fn token(&self, id: &str) -> Result<Option<TokenRecord>, StoreError> {
         self.tokens.get(id)?.map(|bytes| decode(id, bytes.value())).transpose()
     }
@@ -129,7 +130,7 @@ impl AccessTables<'_> {
         Ok(())
     }
 
-    /// Removes tokens that ended before an instant (seconds since 1970).
+    /// Removes the tokens that expired before this time, in seconds since 1970.
     pub fn drop_tokens(&mut self, before: u64) -> Result<(), StoreError> {
         let mut ended = Vec::new();
         for row in self.tokens.iter()? {
@@ -144,20 +145,20 @@ impl AccessTables<'_> {
         Ok(())
     }
 
-    /// Record of a holder.
+    /// Looks up a certificate subject.
     pub fn holder(&self, holder: &Holder) -> Result<Option<HolderRecord>, StoreError> {
         let key = key(holder);
         self.holders.get(key.as_str())?.map(|bytes| decode(&key, bytes.value())).transpose()
     }
 
-    /// Adds or replaces a holder.
+    /// Adds or replaces a certificate subject.
     pub fn put_holder(&mut self, holder: &Holder, record: &HolderRecord) -> Result<(), StoreError> {
         self.holders.insert(key(holder).as_str(), encode(record).as_slice())?;
         Ok(())
     }
 
-    /// Revokes everything that was issued to a holder until then. Removes unused tokens for this holder, and those
-    /// that it has made, and gives their number.
+    /// Revokes all certificates issued to a subject up to `until`. Also removes the unused tokens for this
+    /// subject or created by it, and returns their number.
     pub fn revoke(&mut self, holder: &Holder, until: u64) -> Result<usize, StoreError> {
         self.revoked.insert(key(holder).as_str(), until)?;
         let Holder { role, name } = holder;
@@ -214,14 +215,14 @@ pub(super) fn tables(transaction: &WriteTransaction) -> Result<AccessTables<'_>,
     })
 }
 
-/// The part of the store that says who may speak, and keeps the audit log.
+/// The part of the store that holds access control and the audit log.
 #[derive(Debug)]
 pub struct AccessStore<'a> {
     pub(super) database: &'a Handle,
 }
 
 impl AccessStore<'_> {
-    /// Changes what the tables hold, durably and as one; not at all if `change` fails.
+    /// Runs `change` in one durable transaction. Nothing is written if `change` fails.
     pub fn change<T, E: From<StoreError>>(
         &self,
         change: impl FnOnce(&mut AccessTables<'_>) -> Result<T, E>,
@@ -232,12 +233,12 @@ impl AccessStore<'_> {
         Ok(result)
     }
 
-    /// Appends one line to the audit log.
+    /// Appends one entry to the audit log.
     pub fn note(&self, note: Note, time_ms: u64) -> Result<(), StoreError> {
         self.change(|tables| tables.note(note, time_ms))
     }
 
-    /// Revoked holders, each with the time of issue up to which its certificates are refused.
+    /// Returns the revoked subjects, each with the issue time up to which its certificates are rejected.
     pub fn revoked(&self) -> Result<BTreeMap<Holder, u64>, StoreError> {
         let table = self.database.begin_read()?.open_table(REVOKED)?;
         table
@@ -249,7 +250,7 @@ impl AccessStore<'_> {
             .collect()
     }
 
-    /// Every holder.
+    /// Returns all certificate subjects.
     pub fn holders(&self) -> Result<BTreeMap<Holder, HolderRecord>, StoreError> {
         let table = self.database.begin_read()?.open_table(HOLDERS)?;
         table
@@ -261,7 +262,7 @@ impl AccessStore<'_> {
             .collect()
     }
 
-    /// Every token, by id.
+    /// Returns all tokens, by id.
     pub fn tokens(&self) -> Result<BTreeMap<String, TokenRecord>, StoreError> {
         let table = self.database.begin_read()?.open_table(TOKENS)?;
         table
@@ -273,7 +274,7 @@ impl AccessStore<'_> {
             .collect()
     }
 
-    /// At most `limit` lines of the audit log from a sequence number on, as they were written.
+    /// Returns at most `limit` audit entries from sequence number `from`, exactly as they were written.
     pub fn audit(&self, from: u64, limit: usize) -> Result<Vec<(u64, String)>, StoreError> {
         let table = self.database.begin_read()?.open_table(AUDIT)?;
         table

@@ -1,4 +1,4 @@
-//! A consistent copy of the database while it is in use: one read transaction, written to a new file.
+//! Copies the database consistently while it is in use, by writing one read transaction to a new file.
 
 use super::{
     EVENTS, META, METRICS, QUARANTINE, RUNS, RunRecord, Store, StoreError, access, decode,
@@ -8,15 +8,15 @@ use proto::digest::Digest;
 use redb::{Key, ReadTransaction, ReadableTable, TableDefinition, TableError, Value, WriteTransaction};
 use std::{collections::BTreeSet, path::Path};
 
-/// Key of the time at which a copy was made, in milliseconds since 1970. Only copies have it.
+/// The key of the backup time, in milliseconds since 1970. Only backups have it.
 const COPIED: &str = "copied";
 
-/// The store as it was at one moment.
+/// A consistent view of the store at one moment.
 pub struct Snapshot {
     transaction: ReadTransaction,
-    /// Vectors that its runs name.
+    /// The vectors that the snapshot's runs refer to.
     pub vectors: BTreeSet<Digest>,
-    /// Runs in it.
+    /// The number of runs in the snapshot.
     pub runs: usize,
 }
 
@@ -26,10 +26,10 @@ impl std::fmt::Debug for Snapshot {
     }
 }
 
-/// Takes the time at which a store was copied, if it is a copy that was never opened.
+/// Returns and clears the backup time, if the store is a backup that has not been opened before.
 ///
 /// # Errors
-/// If the database fails.
+/// Fails if the database does.
 pub fn take_copied(store: &Store) -> Result<Option<u64>, StoreError> {
     let transaction = store.database.begin_write()?;
     let copied = transaction.open_table(META)?.remove(COPIED)?.map(|at| at.value());
@@ -38,10 +38,10 @@ pub fn take_copied(store: &Store) -> Result<Option<u64>, StoreError> {
 }
 
 impl Snapshot {
-    /// The store as it is.
+    /// Takes a snapshot of the store.
     ///
     /// # Errors
-    /// If the database fails.
+    /// Fails if the database does.
     pub fn of(store: &Store) -> Result<Self, StoreError> {
         let transaction = store.database.begin_read()?;
         let mut vectors = BTreeSet::new();
@@ -57,7 +57,7 @@ impl Snapshot {
     /// Writes the database to a new file.
     ///
     /// # Errors
-    /// If one of the databases fails.
+    /// Fails if either database does.
     pub fn write(&self, file: &Path, now_ms: u64) -> Result<(), StoreError> {
         let target =
             redb::Database::builder().set_cache_size(CACHE_BYTES).create(file).map_err(redb::Error::from)?;
@@ -78,14 +78,14 @@ impl Snapshot {
     }
 }
 
-/// A copy under way.
+/// The source and target transactions of a backup.
 pub(super) struct Copying<'a> {
     from: &'a ReadTransaction,
     to: &'a WriteTransaction,
 }
 
 impl Copying<'_> {
-    /// Copies a table, if there is one.
+    /// Copies a table if it exists.
     pub(super) fn table<K: Key + 'static, V: Value + 'static>(
         &self,
         definition: TableDefinition<'static, K, V>,

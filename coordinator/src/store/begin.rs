@@ -1,4 +1,4 @@
-//! The beginning of a run: the model that it is given, by the coordinator's engine, by an operator or by a worker.
+//! Stores a run's initial model, which comes from the coordinator's engine, an operator or a worker.
 
 use super::{Blobs, ModelFile, RunRecord, StoreError};
 use algorithms::MODEL;
@@ -8,10 +8,10 @@ use proto::{
 };
 use std::sync::Arc;
 
-/// Why a run cannot begin with a model.
+/// An error from giving a run its initial model.
 #[derive(Debug, thiserror::Error)]
 pub enum BeginError {
-    /// The run file asks for what this model cannot do.
+    /// The run file is incompatible with the model.
     #[error(transparent)]
     Spec(#[from] SpecError),
     /// The store failed.
@@ -19,11 +19,11 @@ pub enum BeginError {
     Store(#[from] StoreError),
 }
 
-/// Gives a run its model: writes the server's vectors, and names what it is made of in the specification that
-/// workers compare theirs with. The record itself is not written.
+/// Gives a run its initial model. Writes the server vectors, and lists the model's tensors in the run file so
+/// that workers can compare theirs. Does not write the record itself.
 ///
 /// # Errors
-/// If the run file asks for tensors that the model does not have, or the store fails.
+/// Fails if the run file refers to tensors that the model does not have, or the store fails.
 pub fn begin_run(blobs: &Blobs, record: &mut RunRecord, first: FirstModel) -> Result<(), BeginError> {
     let FirstModel { parts, weights, buffers, constants } = first;
     let ModelParts { tensors, buffers: moving, frozen, file } = parts;
@@ -31,7 +31,7 @@ pub fn begin_run(blobs: &Blobs, record: &mut RunRecord, first: FirstModel) -> Re
     if let ModelSpec::External(model) = &mut spec.model {
         (model.tensors, model.buffers, model.frozen) = (tensors.clone(), moving, frozen);
     }
-    // Before anything is stored: a run of which this is an error could not be taken up again.
+    // Validate before storing anything, because an invalid run could not be loaded after a restart.
     spec.check()?;
     let algorithm = spec.make_algorithm()?;
     spec.packing(algorithm.as_ref(), &tensors)?;
@@ -47,10 +47,10 @@ pub fn begin_run(blobs: &Blobs, record: &mut RunRecord, first: FirstModel) -> Re
     Ok(())
 }
 
-/// The newest model of a run, for another one to begin with; `None` while it has none.
+/// Returns a run's newest model, from which another run can start. Returns `None` if it has no model.
 ///
 /// # Errors
-/// If its vectors cannot be read.
+/// Fails if the vectors cannot be read.
 pub fn newest_model(blobs: &Blobs, record: &RunRecord) -> Result<Option<FirstModel>, StoreError> {
     let read = |digest| blobs.get(digest, Vec::new).map(Arc::unwrap_or_clone);
     let vector = |name: &str| record.vectors.get(name).map(|digest| read(*digest)).transpose();

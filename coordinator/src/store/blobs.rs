@@ -1,8 +1,8 @@
-//! Vectors as files named by their digest: written, synced, renamed, and not changed under that name. What
-//! a name says is what the file holds, so a resumed download can never mix two models.
+//! A content-addressed store for vectors. Each file is written, synced and renamed to its digest, and never
+//! changes under that name. A resumed download therefore cannot mix two models.
 //!
-//! A large file that nobody needs any more is not removed but written again under another name: fresh pages
-//! of the page cache and fresh blocks cost more than the copy into them.
+//! A large file that is no longer needed is kept and overwritten with a new vector, because allocating new
+//! page cache and disk blocks costs more than the copy.
 
 use super::{
     StoreError,
@@ -28,40 +28,40 @@ use std::{
     },
 };
 
-/// Vectors up to this size are kept in memory while they are the newest: reading a file for each of
-/// a thousand workers costs more than a few MiB. Larger ones come from the page cache.
+/// The newest vectors up to this size are cached in memory, because reading a file for each of a thousand
+/// workers costs more than a few MiB. Larger vectors come from the page cache.
 const CACHED_BYTES: usize = 1024 * 1024;
 const CACHED_VECTORS: usize = 8;
-/// Smaller files are removed and not written again: they have few blocks to allocate and to free.
+/// Files below this size are deleted instead of reused, because they are cheap to allocate.
 const SPARE_BYTES: u64 = 256 * 1024;
-/// Files that are kept to be written again.
+/// The number of unused files kept for reuse.
 const SPARE_FILES: usize = 2;
 
-/// A directory of vectors.
+/// A directory of vector files, each named by its digest.
 #[derive(Debug)]
 pub struct Blobs {
     dir: PathBuf,
     recent: Mutex<Vec<(Digest, Arc<Vec<f32>>)>>,
-    /// Checksums of the chunks of the newest vectors: the same for everybody who fetches them.
+    /// The chunk checksums of the newest vectors, computed once for all downloads.
     checksums: Mutex<Vec<(Digest, Arc<[u32]>)>>,
     pool: Arc<Pool>,
-    /// Vectors that were put and that no run has named yet: a commit of another run must not remove
-    /// them. Counted, because two runs may put the same vector.
+    /// Vectors that were written but that no run refers to yet, which another run's commit must not delete.
+    /// They are reference-counted, because two runs may write the same vector.
     unnamed: Mutex<BTreeMap<Digest, usize>>,
     files: Mutex<Files>,
     partials: AtomicU64,
 }
 
-/// State of the files beside their names. Locked while a name comes or goes.
+/// The open and spare files. Locked whenever a file is opened, renamed or deleted.
 #[derive(Debug, Default)]
 struct Files {
-    /// Files that somebody reads: they are never written again.
+    /// Files that are being read, and so must not be reused.
     open: BTreeMap<Digest, Weak<File>>,
-    /// Large ones that nobody needs, and their lengths.
+    /// Large unused files that are kept for reuse, with their lengths.
     spare: Vec<(u64, PathBuf)>,
 }
 
-/// A vector that is being sent.
+/// Reads a stored vector in chunks for a download.
 #[derive(Debug)]
 pub struct Reader {
     source: Source,
@@ -77,7 +77,7 @@ enum Source {
 }
 
 impl Blobs {
-    /// Opens or creates the directory; removes what a crash left half written.
+    /// Opens or creates the directory, and removes partial files left by a crash.
     pub fn open(dir: PathBuf) -> Result<Self, StoreError> {
         let fail =
             |error: std::io::Error| StoreError::Directory { path: dir.clone(), detail: error.to_string() };
@@ -112,7 +112,7 @@ impl Blobs {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The file of a vector, which keeps its content while it is open.
+    /// Opens a vector's file. Its content does not change while it is open.
     fn file(&self, digest: Digest) -> std::io::Result<Arc<File>> {
         let mut files = self.files();
         if let Some(file) = files.open.get(&digest).and_then(Weak::upgrade) {
@@ -124,16 +124,16 @@ impl Blobs {
         Ok(file)
     }
 
-    /// The file of a vector, for a copy.
+    /// Opens a vector's file for a backup.
     ///
     /// # Errors
-    /// If it is not there.
+    /// Fails if the file does not exist.
     pub fn open_file(&self, digest: Digest) -> Result<Arc<File>, StoreError> {
         self.file(digest)
             .map_err(|error| StoreError::Blob { digest, detail: format!("cannot be opened: {error}") })
     }
 
-    /// Removes the files that are kept to be written again.
+    /// Deletes the unused files that are kept for reuse.
     pub fn shrink(&self) -> Result<(), StoreError> {
         let spare = std::mem::take(&mut self.files().spare);
         let failed = spare.into_iter().find_map(|(_, path)| fs::remove_file(path).err());
@@ -148,7 +148,8 @@ impl Blobs {
         self.unnamed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The vectors are among those that [`Self::retain`] is told to keep from now on.
+    /// Ends the protection of newly written vectors. From now on, they survive only if they are passed to
+    /// [`Self::retain`].
     pub fn named(&self, digests: &BTreeSet<Digest>) {
         let mut unnamed = self.unnamed();
         for digest in digests {
@@ -161,8 +162,8 @@ impl Blobs {
         }
     }
 
-    /// Writes a vector durably and gives its name. It stays until [`Self::named`] hands it over to
-    /// [`Self::retain`].
+    /// Writes a vector durably and returns its digest. [`Self::retain`] does not delete it before
+    /// [`Self::named`] is called.
     pub fn put(&self, vector: &Arc<Vec<f32>>) -> Result<Digest, StoreError> {
         let digest = self.put_bytes(bytemuck::cast_slice(vector))?;
         if size_of_val(&vector[..]) <= CACHED_BYTES {
@@ -171,10 +172,10 @@ impl Blobs {
         Ok(digest)
     }
 
-    /// The same for the bytes of a vector, which are not kept in memory.
+    /// Writes a vector given as bytes, like `put`, without caching it in memory.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Digest, StoreError> {
         let partial = self.spare(bytes.len() as u64).unwrap_or_else(|| self.partial());
-        // The disk is slower than the digest, which the file's name needs and its content does not.
+        // Hash while writing: the disk is slower, and only the final name needs the digest.
         let (written, (digest, sums)) = rayon::join(|| write(&partial, bytes), || survey(bytes));
         *self.unnamed().entry(digest).or_default() += 1;
         let place = || {
@@ -183,9 +184,9 @@ impl Blobs {
             files::sync_folder(&self.dir)
         };
         place().map_err(|error| {
-            // Best effort: the next start removes it too.
+            // Best effort: the next startup also removes the file.
             let _ = fs::remove_file(&partial);
-            // Counted once for each success.
+            // Undo the reference, which counts only successful writes.
             self.named(&BTreeSet::from([digest]));
             StoreError::Blob { digest, detail: format!("cannot be written: {error}") }
         })?;
@@ -193,7 +194,7 @@ impl Blobs {
         Ok(digest)
     }
 
-    /// Writes vectors durably. Two that are equal are one file, which a record names once.
+    /// Writes several vectors durably. Equal vectors share one file and one reference.
     pub fn put_all(&self, vectors: &Vectors) -> Result<BTreeMap<String, Digest>, StoreError> {
         let mut digests = BTreeMap::new();
         for (name, vector) in vectors {
@@ -206,7 +207,7 @@ impl Blobs {
         Ok(digests)
     }
 
-    /// A file of that length that nobody needs.
+    /// Takes a spare file of this length.
     fn spare(&self, length: u64) -> Option<PathBuf> {
         let spare = &mut self.files().spare;
         let at = spare.iter().position(|(held, _)| *held == length)?;
@@ -217,8 +218,8 @@ impl Blobs {
         recall(&self.recent, digest)
     }
 
-    /// Reads a whole vector, into memory that `buffer` gives, and checks it: against the checksums that were
-    /// taken when it was written if this process wrote it, else against its name.
+    /// Reads a whole vector into memory from `buffer` and verifies it. Uses the cached chunk checksums if
+    /// this process wrote the vector, and otherwise its digest.
     pub fn get(
         &self,
         digest: Digest,
@@ -250,7 +251,7 @@ impl Blobs {
         Ok(Arc::new(vector))
     }
 
-    /// Checks a vector's file against its name.
+    /// Checks a vector's file against its digest.
     pub fn verify(&self, digest: Digest) -> Result<(), StoreError> {
         let fail = |detail: String| StoreError::Blob { digest, detail };
         let path = self.path(digest);
@@ -265,7 +266,7 @@ impl Blobs {
         Ok(())
     }
 
-    /// Opens a vector for sending; `None` if it is not here.
+    /// Opens a vector for a download. Returns `None` if it is not stored.
     pub fn reader(&self, digest: Digest) -> Result<Option<Reader>, StoreError> {
         if let Some(vector) = self.cached(digest) {
             let bytes = bytes_of(&vector);
@@ -287,12 +288,12 @@ impl Blobs {
         Reader { source, length, checksums, pool: Arc::clone(&self.pool) }
     }
 
-    /// Removes every vector that is not in `keep` and has been named.
+    /// Deletes every vector that is not in `keep`, except newly written ones that are still protected.
     pub fn retain(&self, keep: &BTreeSet<Digest>) -> Result<(), StoreError> {
-        // Held throughout: a vector that is put now is either seen here or written after this.
+        // Hold the lock throughout, so that a concurrent write is either protected or happens afterwards.
         let unnamed = self.unnamed();
         let is_kept = |digest: &Digest| keep.contains(digest) || unnamed.contains_key(digest);
-        // Deleted vectors are not served from memory, either.
+        // Also evict deleted vectors from the memory cache.
         self.recent.lock().unwrap_or_else(PoisonError::into_inner).retain(|(digest, _)| is_kept(digest));
         for entry in fs::read_dir(&self.dir).map_err(|error| self.failed(&error))? {
             let entry = entry.map_err(|error| self.failed(&error))?;
@@ -322,7 +323,7 @@ impl Blobs {
 }
 
 impl Reader {
-    /// Reads as [`Self::chunk`] does, if that needs no waiting for the disk.
+    /// Reads like [`Self::chunk`], but returns `None` if that would wait for the disk.
     pub fn chunk_at_hand(&self, offset: u64) -> Option<Chunk> {
         let Source::File(file) = &self.source else { return self.chunk(offset).ok()? };
         let whole = |buffer: &mut [u8]| (read_cached(file, buffer, offset)? == buffer.len()).then_some(());
@@ -334,12 +335,12 @@ impl Reader {
         self.length.saturating_sub(offset).min(CHUNK_BYTES as u64) as usize
     }
 
-    /// Bytes in the vector.
+    /// Returns the vector's size in bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// The chunk at an offset; `None` at the end.
+    /// Reads the chunk at this offset. Returns `None` at the end.
     pub fn chunk(&self, offset: u64) -> std::io::Result<Option<Chunk>> {
         let size = self.size_at(offset);
         if size == 0 {

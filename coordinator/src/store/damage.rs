@@ -1,30 +1,30 @@
-//! Runs whose vectors are missing or damaged: they fail, and all others go on.
+//! Fails the runs whose vector files are missing or damaged, so that all other runs can continue.
 
 use super::{Blobs, RunRecord, Store, StoreError, Stored, StoredEvent};
 use proto::event::RunEvent;
 
-/// Beginning of the reason of a run that failed because a file of its was missing or damaged: nothing was released
-/// since, so that a private run can go on, too.
+/// The prefix of the failure reason for a missing or damaged file. Such a run has released nothing since, so
+/// it can be resumed even if it is private.
 const DAMAGED: &str = "a file is lost: ";
 
-/// Whether a run failed for want of a file.
+/// Returns whether a run failed because of a missing or damaged file.
 pub(crate) fn is_damage(reason: &str) -> bool {
     reason.starts_with(DAMAGED)
 }
 
-/// Whether every vector that a run needs is there, and whole.
+/// Checks that every vector of a run exists and is intact.
 ///
 /// # Errors
-/// Names the first one that is not.
+/// Names the first vector that is not.
 pub(crate) fn verify_vectors(blobs: &Blobs, run: &RunRecord) -> Result<(), StoreError> {
     run.digests().into_iter().try_for_each(|digest| blobs.verify(digest))
 }
 
-/// Every run, in order of submission. One that was not over and has lost a vector has failed: it can go on once
-/// the file is back.
+/// Loads all runs in order of submission. Marks an unfinished run as failed if one of its vectors is lost. It
+/// can be resumed once the file is restored.
 ///
 /// # Errors
-/// If the database fails.
+/// Fails if the database does.
 pub(crate) fn sound_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, StoreError> {
     let mut runs = store.runs()?;
     for run in &mut runs {

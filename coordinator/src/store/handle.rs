@@ -1,9 +1,10 @@
-//! The database file, written anew after an I/O error: redb refuses all work from the first one on, and
-//! with the file it forgets what was written without a sync. That is kept here until it is durable.
+//! Manages the database file and recovers from I/O errors. After one error, redb rejects all further work and
+//! loses its unsynced writes. This module keeps those rows in memory until they are durable, and rewrites the
+//! file.
 //!
-//! Opening the same file again would not do. Linux marks pages that it could not write as clean, so that a later sync
-//! succeeds without them (fsync(2)): the database would be damaged after the next start. In a copy every page is
-//! written once more.
+//! Reopening the same file would be unsafe. Linux marks pages that it failed to write as clean, so a later
+//! sync succeeds without them (fsync(2)) and the database would be damaged at the next start. Copying the
+//! file writes every page again.
 
 use super::{StoredEvent, write_events, write_metrics};
 use proto::event::Metrics;
@@ -20,22 +21,22 @@ use std::{
     sync::{Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockReadGuard},
 };
 
-/// redb keeps up to 1 GiB of pages by default; the coordinator reads little of what it wrote.
+/// The size of redb's page cache. The default is 1 GiB, but the coordinator rarely reads what it wrote.
 pub(super) const CACHE_BYTES: usize = 128 * 1024;
 
 /// Length of the magic number with which redb's header begins.
 const MAGIC_BYTES: usize = 9;
 /// Length of the page that holds the header.
 const PAGE_BYTES: usize = 4096;
-/// Upper bound on the length of a database that holds nothing.
+/// An upper bound on the size of an empty database.
 const NEW_BYTES: u64 = 4 << 20;
 
-/// Ending of a copy in the making.
+/// The file extension of an unfinished copy.
 const COPY: &str = "partial";
-/// Bytes of it that are written at a time.
+/// The number of bytes copied at a time.
 const PART: usize = 1 << 20;
 
-/// Rows that a crash may lose and an I/O error must not.
+/// Unsynced rows. A crash may lose them, but an I/O error must not.
 #[derive(Debug)]
 struct Rows {
     number: u64,
@@ -50,7 +51,7 @@ struct Owed {
     rows: Vec<Rows>,
 }
 
-/// The database of a store. `None`: the last attempt to open it again failed.
+/// The database of a store. `database` is `None` if the last attempt to reopen it failed.
 #[derive(Debug)]
 pub(super) struct Handle {
     file: PathBuf,
@@ -62,7 +63,7 @@ impl Handle {
     /// Opens or creates the file and checks every page that is in use.
     pub(super) fn open(file: &Path) -> Result<Self, DatabaseError> {
         let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).create(file))?;
-        // A crash may have left it.
+        // Remove an unfinished copy left by a crash.
         let _ = fs::remove_file(file.with_extension(COPY));
         let database = RwLock::new(Some(database));
         let owed = Mutex::default();
@@ -77,12 +78,12 @@ impl Handle {
         self.owed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads; after an I/O error only once a writer has opened the file again.
+    /// Starts a read transaction. After an I/O error, this fails until a writer has reopened the file.
     pub(super) fn begin_read(&self) -> Result<ReadTransaction, TransactionError> {
         self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_read()
     }
 
-    /// Writes; makes the file anew if an earlier I/O error closed it.
+    /// Starts a write transaction, first rewriting the file if an earlier I/O error closed it.
     pub(super) fn begin_write(&self) -> Result<WriteTransaction, TransactionError> {
         let begin = || self.database().as_ref().ok_or(StorageError::PreviousIo)?.begin_write();
         match begin() {
@@ -94,7 +95,7 @@ impl Handle {
         }
     }
 
-    /// Keeps rows that were written without a sync, or could not be written at all.
+    /// Remembers rows that were written without a sync, or could not be written.
     pub(super) fn owe(&self, run: &str, events: &[StoredEvent], metrics: Option<&Metrics>) {
         let mut owed = self.owed();
         let number = owed.next;
@@ -107,12 +108,13 @@ impl Handle {
         });
     }
 
-    /// The number of the next rows: those before it are durable once a transaction that is open now is.
+    /// Returns the number of the next unsynced rows. All earlier rows become durable with the open
+    /// transaction.
     pub(super) fn mark(&self) -> u64 {
         self.owed().next
     }
 
-    /// Forgets the rows before a mark.
+    /// Forgets the unsynced rows numbered below `mark`, which are now durable.
     pub(super) fn settle(&self, mark: u64) {
         self.owed().rows.retain(|rows| rows.number >= mark);
     }
@@ -124,8 +126,8 @@ impl Handle {
         if slot.as_ref().is_some_and(|database| !fails(database)) {
             return Ok(());
         }
-        // Closed first: the file is locked as long as it is open. Never created: a file that has vanished
-        // is not an empty one.
+        // Close the database first, because it locks its file. Never create the file: a vanished database is
+        // not an empty one.
         *slot = None;
         let database = renewed(&self.file).map_err(|error| {
             io::Error::other(format!("{} cannot be written anew: {error}", self.file.display()))
@@ -152,9 +154,9 @@ impl Handle {
     }
 }
 
-/// Empties a file whose creation a crash has interrupted, so that it is created anew. redb gives a new file its length
-/// first and its magic number last, and refuses one without. A file that redb is creating in another process
-/// has its `flock`, and stays.
+/// Truncates a file whose creation was interrupted by a crash, so that it is created again. redb sets a new
+/// file's length first and its magic number last, and rejects a file without one. A file that another process
+/// is creating holds an `flock` and is left alone.
 pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     if file.metadata()?.len() > NEW_BYTES || file.try_lock().is_err() {
@@ -165,15 +167,15 @@ pub(super) fn empty_if_unfinished(path: &Path) -> io::Result<()> {
     if outside_header.all(|byte| *byte == 0) {
         file.set_len(0)?;
     }
-    // Unlocked explicitly: a child between fork and exec shares the descriptor.
+    // Unlock explicitly, because a child process between fork and exec shares the descriptor.
     file.unlock()
 }
 
-/// Puts a copy in the place of a database and opens it.
+/// Replaces a database file with a copy of itself, and opens the copy.
 fn renewed(file: &Path) -> Result<Database, DatabaseError> {
     let copy = file.with_extension(COPY);
     write_anew(file, &copy).map_err(StorageError::Io)?;
-    // Open, and with that locked, before anybody finds it under its name.
+    // Open and thereby lock the copy before another process can find it under the real name.
     let database = open_checked(|| Database::builder().set_cache_size(CACHE_BYTES).open(&copy))?;
     let place = || {
         fs::rename(&copy, file)?;
@@ -183,7 +185,7 @@ fn renewed(file: &Path) -> Result<Database, DatabaseError> {
     Ok(database)
 }
 
-/// Writes each byte: `fs::copy` may share blocks of the disk instead.
+/// Copies a file byte by byte, because `fs::copy` may share disk blocks instead.
 fn write_anew(from: &Path, to: &Path) -> io::Result<()> {
     let mut from = File::open(from)?;
     let mut to = File::create(to)?;
@@ -217,8 +219,8 @@ thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Opens a file. redb decodes some pages of a file that was closed in order before it has verified them,
-/// and panics where they are damaged.
+/// Opens a database and converts panics to errors. redb decodes some pages of a cleanly closed file before
+/// verifying them, and panics if they are damaged.
 fn checked(open: impl FnOnce() -> Result<Database, DatabaseError>) -> Result<Database, DatabaseError> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {

@@ -1,6 +1,5 @@
-//! The privacy ledgers: one journal for each data set, append-only, a line a row. A line that pays for a
-//! round is written in the transaction that commits the round: there is no instant at which a model is
-//! released and not in the ledger.
+//! The privacy ledgers: one append-only journal per dataset, with one row per entry. A round's entry is
+//! written in the transaction that commits the round, so a model is never released without being charged.
 
 use super::{RunRecord, Store, StoreError, StoredEvent, backup::Copying};
 use privacy::{Adjacency, Event, Gate, Journal, Unit};
@@ -13,39 +12,40 @@ use std::{
 
 const LEDGER: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("ledger");
 
-/// Journals that were read, by data set; locked while one grows. Whoever reads one takes no copy of it.
+/// The cached journals, by dataset. The lock is held while a journal is extended. Readers share a journal
+/// without copying it.
 pub(super) type Ledgers = Mutex<BTreeMap<String, Arc<Journal>>>;
 
-/// Cost of a release, and the ledger that pays it.
+/// The privacy cost of a release, and the ledger to charge.
 #[derive(Debug, Clone)]
 pub struct Payment {
-    /// The data set.
+    /// The dataset whose ledger is charged.
     pub dataset: String,
     /// Unit whose privacy is protected.
     pub unit: Unit,
-    /// Change of the data that the guarantee compares.
+    /// The adjacency relation of the guarantee.
     pub adjacency: Adjacency,
-    /// The round, from 1; 0 for what is paid before the first.
+    /// The round, counted from 1, or 0 for the cost charged in advance.
     pub round: u64,
-    /// Event that is released; `None`: it is paid for already.
+    /// The privacy event to charge. `None` if the release costs nothing more.
     pub event: Option<Event>,
-    /// The watch over the budget, if there is one.
+    /// The budget check, if the run has a budget.
     pub gate: Option<Gate>,
-    /// δ of the ε that is shown.
+    /// The δ at which ε is reported.
     pub delta: f64,
 }
 
 /// Outcome of a release.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Release {
-    /// The release is durable and paid for.
+    /// The release is durable and charged to the ledger.
     Done {
-        /// ε of all that was released from the data set.
+        /// The total ε of all releases from the dataset.
         epsilon: f64,
-        /// Why another release of this kind would not fit.
+        /// Set if another such release would exceed the budget, with the reason.
         last: Option<String>,
     },
-    /// The release does not fit the budget: nothing was written.
+    /// The release would exceed the budget, so nothing was written.
     Refused(String),
 }
 
@@ -63,10 +63,10 @@ impl Store {
         self.ledgers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The journals of all data sets, by name.
+    /// Returns the journals of all datasets, in name order.
     ///
     /// # Errors
-    /// If one cannot be read.
+    /// Fails if a journal cannot be read.
     pub fn journals(&self) -> Result<Vec<Journal>, StoreError> {
         let mut lines: BTreeMap<String, String> = BTreeMap::new();
         let table = self.database.begin_read()?.open_table(LEDGER)?;
@@ -78,10 +78,10 @@ impl Store {
         lines.iter().map(|(dataset, text)| parse(dataset, text)).collect()
     }
 
-    /// The journal of a data set, if anything was ever released from it.
+    /// Returns a dataset's journal, or `None` if nothing was ever released from it.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the journal cannot be read.
     pub fn journal(&self, dataset: &str) -> Result<Option<Arc<Journal>>, StoreError> {
         if let Some(journal) = self.ledgers().get(dataset) {
             return Ok(Some(Arc::clone(journal)));
@@ -94,11 +94,11 @@ impl Store {
         if text.is_empty() { Ok(None) } else { parse(dataset, &text).map(|journal| Some(Arc::new(journal))) }
     }
 
-    /// Makes a run's record durable together with the payment for what it releases, or refuses. What was
-    /// paid for already, such as a retry of the same round, is not paid for twice.
+    /// Writes a run's record and charges its release in one transaction, or refuses the release. A retry of
+    /// the same round is not charged twice.
     ///
     /// # Errors
-    /// If the store fails; then nothing was written.
+    /// Fails if the store does. Nothing is written then.
     pub fn release(
         &self,
         record: &RunRecord,
@@ -139,11 +139,11 @@ impl Store {
         Ok(Release::Done { epsilon, last: last.map(|error| error.to_string()) })
     }
 
-    /// Starts to count anew on an operator's word; the lines before stay. Gives the number of the reset,
-    /// or `None` if there is no ledger of that name.
+    /// Resets a ledger's total at an operator's request, and keeps the earlier entries. Returns the number of
+    /// the reset, or `None` if the dataset has no ledger.
     ///
     /// # Errors
-    /// If the store fails; then nothing was changed.
+    /// Fails if the store does. Nothing is changed then.
     pub fn reset_ledger(&self, dataset: &str, reason: &str) -> Result<Option<u64>, StoreError> {
         let known = self.journal(dataset)?;
         let mut ledgers = self.ledgers();
@@ -160,8 +160,8 @@ impl Store {
     }
 }
 
-/// The journal that a payment goes into, and the first line of a new one; or the refusal of one that counts another
-/// promise.
+/// Returns the journal to charge, with the header row if it is new. Fails if the existing journal has a
+/// different privacy unit or adjacency.
 pub(super) fn open(
     known: Option<Arc<Journal>>,
     Payment { dataset, unit, adjacency, .. }: &Payment,

@@ -1,8 +1,9 @@
-//! Rounds that workers have heard of and this store lacks, since it was put back from an older copy of itself.
+//! Detects rollbacks: rounds that workers know about but that this store lacks, because it was restored from
+//! an older copy.
 //!
-//! A copy of the folder cannot know that it is one. Workers remember how many rounds of each run were committed. What
-//! is missing here is noted once, its number is not given to another run, and in a private run its releases are paid
-//! for: a ledger never gives back what was released.
+//! A copied directory cannot tell that it is a copy, but workers remember how many rounds of each run were
+//! committed. Missing rounds are recorded once, and a missing run's number is never reused. For a private
+//! run, the missing releases are charged, because a rollback must not refund privacy budget.
 
 use super::{META, Payment, RUNS, RunRecord, Store, StoreError, backup::Copying, decode, ledger};
 use privacy::{Event, Journal, LedgerError};
@@ -11,34 +12,35 @@ use serde::Deserialize;
 use std::{collections::BTreeMap, num::NonZeroU64, sync::Arc};
 
 const LOST: TableDefinition<&str, u64> = TableDefinition::new("lost");
-/// Runs that are noted: what workers say must not fill the disk.
+/// The maximum number of recorded runs, so that workers' claims cannot fill the disk.
 const RUNS_MAX: u64 = 10_000;
-/// Key of the number that a store shares with its copies.
+/// The key of the history id, which a store shares with its copies.
 const HISTORY: &str = "history";
 
-/// A run as a worker knows it.
+/// A worker's claim about a run's committed rounds.
 #[derive(Debug, Clone)]
 pub struct Heard {
     /// Id of the run.
     pub run: String,
-    /// Name under which it is noted. Whoever lies about a run, or its cost, changes nothing about what others say.
+    /// The key under which the claim is recorded. A false claim about a run or its cost does not affect other
+    /// claims.
     pub name: String,
-    /// Rounds that were committed.
+    /// The number of committed rounds that the worker knows of.
     pub rounds: u64,
-    /// Payments of a private run: that before the first round, and that for each.
+    /// For a private run, the charge before the first round and the charge per round.
     pub payments: Option<[Payment; 2]>,
 }
 
-/// Rounds that the store does not have.
+/// The result of finding rounds that the store lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lost {
-    /// Rounds of the run that it has; `None`: it does not know the run.
+    /// The number of rounds that the store has, or `None` if it does not know the run.
     pub known: Option<u64>,
-    /// Whether their releases were paid for.
+    /// Whether the missing releases were charged to the ledger.
     pub paid: bool,
 }
 
-/// Creates the table, and draws the store's number if it has none.
+/// Creates the table, and generates the store's history id if it has none.
 pub(super) fn prepare(transaction: &WriteTransaction) -> Result<u64, StoreError> {
     transaction.open_table(LOST)?;
     let mut meta = transaction.open_table(META)?;
@@ -54,7 +56,7 @@ pub(super) fn copy(copying: &Copying<'_>) -> Result<(), StoreError> {
     copying.table(LOST)
 }
 
-/// Rounds of each stored run, as this process found them.
+/// Returns the number of rounds of each stored run, for use at startup.
 pub(super) fn begun(transaction: &WriteTransaction) -> Result<BTreeMap<String, u64>, StoreError> {
     #[derive(Deserialize)]
     struct Begun {
@@ -68,17 +70,19 @@ pub(super) fn begun(transaction: &WriteTransaction) -> Result<BTreeMap<String, u
     begun.collect()
 }
 
-/// Counts the rounds of a run that are missing where a worker has heard of `heard`: `committed` are there, `begun`
-/// were when the process started, and up to `noted` were found to be missing before.
+/// Returns how many rounds are newly found missing if a worker knows of `heard`. The store has `committed`
+/// rounds and had `begun` at startup. Rounds up to `noted` were found missing earlier.
 pub fn missing(heard: u64, committed: u64, begun: u64, noted: u64) -> u64 {
-    // Rounds committed since the start are not the missing ones: a run that was set back does its rounds again.
+    // Rounds committed since startup do not replace the missing ones, because a restored run trains them
+    // again.
     if heard <= committed.max(noted) { 0 } else { heard - begun.max(noted) }
 }
 
-/// Pays for releases of which only workers know, each like `event`. No budget refuses what has happened.
+/// Charges `missing` releases of `event` that only workers know about. There is no budget check, because they
+/// have already happened.
 ///
 /// # Errors
-/// If the event makes no sense in this ledger.
+/// Fails if the event is invalid for this ledger.
 pub fn pay_missing(
     journal: &mut Journal,
     run: &str,
@@ -86,16 +90,17 @@ pub fn pay_missing(
     event: &Event,
     missing: NonZeroU64,
 ) -> Result<String, LedgerError> {
-    // Another name than the run's, which may go on and pays for the same rounds once more.
+    // Use a different label, because the run may continue and be charged for the same round numbers again.
     let label = format!("{run} (not in this copy)");
     let count = event.count.saturating_mul(missing);
     journal.release(&label, round, Event { count, ..event.clone() })
 }
 
-/// Compares what a worker has heard with what is here. `None`: nothing is missing, or it was noted before.
+/// Compares a worker's claim with the store. Returns `None` if nothing is missing that was not already
+/// recorded.
 ///
 /// # Errors
-/// If the store fails; then nothing was written.
+/// Fails if the store does. Nothing is written then.
 pub fn find_lost(store: &Store, heard: &Heard) -> Result<Option<Lost>, StoreError> {
     let Heard { run, payments, .. } = heard;
     let journal = match payments {
@@ -109,7 +114,7 @@ pub fn find_lost(store: &Store, heard: &Heard) -> Result<Option<Lost>, StoreErro
         None => None,
     };
     let known = record.as_ref().map(|record| record.round);
-    // Without rounds, a worker hears that its update counts before the version with it is committed.
+    // In an asynchronous run, an update is acknowledged before its version is committed.
     let told = record.map(|record| record.round + u64::from(record.spec.asynchronous.is_some()));
     let Some(missing) = note(&transaction, heard, told, store.begun.get(run).copied().or(known))? else {
         return Ok(None);
@@ -129,7 +134,7 @@ pub fn find_lost(store: &Store, heard: &Heard) -> Result<Option<Lost>, StoreErro
     Ok(Some(lost))
 }
 
-/// Notes up to which round a run is missing, and gives how many rounds that adds.
+/// Records the last missing round of a run, and returns the number of newly missing rounds.
 fn note(
     transaction: &WriteTransaction,
     heard: &Heard,
@@ -148,7 +153,7 @@ fn note(
     Ok(NonZeroU64::new(missing))
 }
 
-/// Keeps later runs from the number, and so from the id, of one that workers know.
+/// Prevents later runs from reusing the number, and so the id, of a run that workers know.
 fn skip_number(transaction: &WriteTransaction, run: &str) -> Result<(), StoreError> {
     let number = run.rsplit_once('-').and_then(|(_, number)| number.parse::<u32>().ok()).map_or(0, u64::from);
     let mut meta = transaction.open_table(META)?;
@@ -159,7 +164,8 @@ fn skip_number(transaction: &WriteTransaction, run: &str) -> Result<(), StoreErr
     Ok(())
 }
 
-/// The journal with payments for missing rounds, and its new lines. `None`: it counts another promise.
+/// Returns the journal with the missing rounds charged, and its new rows. Returns `None` if the journal is
+/// for a different kind of guarantee.
 fn pay(
     known: Option<Arc<Journal>>,
     payments: &[Payment; 2],
@@ -169,7 +175,7 @@ fn pay(
 ) -> Option<(Journal, Vec<(u64, String)>)> {
     let [before, each] = payments;
     let (mut journal, mut lines) = ledger::open(known, each).ok()?;
-    // The payment before the first round is made once, here or there.
+    // Charge the advance cost only if the run is entirely unknown and was not recorded before.
     let is_new = committed.is_none() && missing.get() == heard.rounds;
     let once = before.event.iter().filter(|_| is_new).map(|event| (event, NonZeroU64::MIN));
     for (event, count) in once.chain(each.event.iter().map(|event| (event, missing))) {

@@ -1,11 +1,10 @@
-//! Data that survives `kill -9`: runs, their event logs and metrics in one embedded database (redb), and
-//! vectors as files beside it ([`Blobs`]).
+//! The coordinator's crash-safe storage. Runs, event logs and metrics are in one embedded database (redb),
+//! and vectors are files next to it ([`Blobs`]).
 //!
-//! A round is committed in this order: the new vectors are written and synced under their digests,
-//! then one transaction replaces the run's record. Before the transaction the old round is whole,
-//! after it the new one; there is no instant between. Events between commits are written without a
-//! sync: a crash may lose the last of them, never a fact. An I/O error loses nothing: the database is
-//! written anew when the next write is tried ([`handle`]).
+//! A commit first writes and syncs the new vectors under their digests, and then replaces the run's record in
+//! one transaction. A crash therefore leaves either the old round or the new one. Events between commits are
+//! written without a sync, so a crash may lose the latest events but never run state. An I/O error loses
+//! nothing, because the database is rewritten at the next write ([`handle`]).
 
 mod access;
 mod backup;
@@ -52,15 +51,15 @@ const METRICS: TableDefinition<(&str, u64), &[u8]> = TableDefinition::new("metri
 const META: TableDefinition<&str, u64> = TableDefinition::new("meta");
 const QUARANTINE: TableDefinition<&str, u64> = TableDefinition::new("quarantine");
 
-/// Name of the database in a data directory.
+/// The database's file name in a data directory.
 pub(crate) const DATABASE: &str = "starling.redb";
-/// Beginning of the names of folders with copies that are being sent.
+/// The name prefix of temporary directories for backups in progress.
 pub(crate) const COPIES: &str = ".backup-";
 const FORMAT: u64 = 1;
-/// File with the process that has the directory open, or had it last.
+/// The file that names the process that has, or last had, the directory open.
 const HOLDER: &str = "holder";
 
-/// Why the store cannot do what was asked. Nothing was changed.
+/// An error from the store. The failed operation has changed nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The data directory cannot be used.
@@ -68,7 +67,7 @@ pub enum StoreError {
     Directory {
         /// The directory.
         path: PathBuf,
-        /// Fault and remedy.
+        /// The problem and how to fix it.
         detail: String,
     },
     /// Another process has the data directory open.
@@ -76,7 +75,7 @@ pub enum StoreError {
     InUse {
         /// The directory.
         path: PathBuf,
-        /// The process, if it has said its name.
+        /// A description of that process, if known.
         holder: String,
     },
     /// The database failed.
@@ -85,17 +84,17 @@ pub enum StoreError {
     /// A record cannot be read.
     #[error("store: record of {what} is damaged: {detail}")]
     Record {
-        /// The record.
+        /// The name of the record.
         what: String,
-        /// Answer of the decoder.
+        /// The decoding error.
         detail: String,
     },
-    /// A vector's file failed.
+    /// A vector's file cannot be read or written.
     #[error("vector {digest}: {detail}")]
     Blob {
-        /// The vector.
+        /// The vector's digest.
         digest: Digest,
-        /// Answer of the database.
+        /// The underlying error.
         detail: String,
     },
 }
@@ -111,7 +110,7 @@ macro_rules! from_redb {
 }
 from_redb!(TransactionError, TableError, StorageError, CommitError, SetDurabilityError);
 
-/// The database and the vectors.
+/// A data directory: the database and the vector files.
 #[derive(Debug)]
 pub struct Store {
     folder: PathBuf,
@@ -119,7 +118,7 @@ pub struct Store {
     blobs: Blobs,
     ledgers: ledger::Ledgers,
     history: u64,
-    /// Rounds of each run when the store was opened.
+    /// The number of rounds of each run when the store was opened.
     begun: BTreeMap<String, u64>,
 }
 
@@ -134,7 +133,8 @@ impl Store {
             let detail = "is not empty and holds no starling.redb; give an empty or a new directory";
             return Err(fail(detail.to_owned()));
         }
-        // A store that was ever opened has `holder` and `vectors` beside its database.
+        // A store that was ever fully opened also has `holder` and `vectors`, so a lone database may be
+        // unfinished.
         if entries == 1 {
             handle::empty_if_unfinished(&file)
                 .map_err(|error| fail(format!("starling.redb cannot be opened: {error}")))?;
@@ -147,11 +147,11 @@ impl Store {
             }
             error => fail(format!("starling.redb cannot be opened: {error}")),
         })?;
-        // Only a courtesy to whoever comes next: the lock is the database's.
+        // This file only improves the error message for the next process. The actual lock is on the database.
         let _ = std::fs::write(dir.join(HOLDER), format!(" (process {})", std::process::id()));
         for entry in std::fs::read_dir(dir).map_err(|error| fail(error.to_string()))?.flatten() {
             if entry.file_name().to_string_lossy().starts_with(COPIES) {
-                // Remains of a crash; nobody reads it.
+                // Remove a temporary backup that a crash left behind.
                 let _ = std::fs::remove_dir_all(entry.path());
             }
         }
@@ -188,27 +188,27 @@ impl Store {
         })
     }
 
-    /// The data directory.
+    /// Returns the data directory.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Number that the store shares with its copies, and with no other.
+    /// Returns the history id, a random number that only this store and its copies share.
     pub fn history(&self) -> u64 {
         self.history
     }
 
-    /// The vectors.
+    /// Returns the vector store.
     pub fn blobs(&self) -> &Blobs {
         &self.blobs
     }
 
-    /// The tables that say who may speak, and the audit log.
+    /// Returns the access control tables and the audit log.
     pub fn access(&self) -> AccessStore<'_> {
         AccessStore { database: &self.database }
     }
 
-    /// Every run, in order of submission.
+    /// Returns all runs in order of submission.
     pub fn runs(&self) -> Result<Vec<RunRecord>, StoreError> {
         let table = self.database.begin_read()?.open_table(RUNS)?;
         let mut runs = Vec::new();
@@ -220,7 +220,7 @@ impl Store {
         Ok(runs)
     }
 
-    /// A number that no run has had.
+    /// Allocates a unique run number.
     pub fn next_number(&self) -> Result<u64, StoreError> {
         let transaction = self.database.begin_write()?;
         let number = {
@@ -233,7 +233,7 @@ impl Store {
         Ok(number)
     }
 
-    /// Makes a run's record durable, with the events that led to it and the metrics of a round.
+    /// Durably writes a run's record, together with new events and optionally a round's metrics.
     pub fn save(
         &self,
         record: &RunRecord,
@@ -243,10 +243,10 @@ impl Store {
         self.save_with(record, events, metrics, |_| Ok(()))
     }
 
-    /// Makes a run's record durable together with a line of the audit log.
+    /// Durably writes a run's record together with an audit entry.
     ///
     /// # Errors
-    /// If the store fails; then nothing was written.
+    /// Fails if the store does. Nothing is written then.
     pub(crate) fn save_noted(
         &self,
         record: &RunRecord,
@@ -257,7 +257,7 @@ impl Store {
         self.save_with(record, events, None, |transaction| access::tables(transaction)?.note(note, time_ms))
     }
 
-    /// Saves as [`Self::save`] does, with more in the same transaction.
+    /// Saves like [`Self::save`], and runs `more` in the same transaction.
     fn save_with(
         &self,
         record: &RunRecord,
@@ -276,8 +276,8 @@ impl Store {
         Ok(())
     }
 
-    /// Appends to a run's log; durable with the next [`Self::save`]. After an error the caller gives the
-    /// events again; the metrics are kept until the disk takes them.
+    /// Appends events and metrics without a sync. They become durable with the next [`Self::save`]. After an
+    /// error, the caller must pass the events again, while the store retries the metrics itself.
     pub fn append(
         &self,
         run: &str,
@@ -296,7 +296,7 @@ impl Store {
         written
     }
 
-    /// At most `limit` events of a run from a sequence number on.
+    /// Returns at most `limit` events of a run, starting at sequence number `from`.
     pub fn events(&self, run: &str, from: u64, limit: usize) -> Result<Vec<StoredEvent>, StoreError> {
         let table = self.database.begin_read()?.open_table(EVENTS)?;
         table
@@ -309,14 +309,14 @@ impl Store {
             .collect()
     }
 
-    /// The sequence number of the next event of a run.
+    /// Returns the sequence number of a run's next event.
     pub fn next_sequence(&self, run: &str) -> Result<u64, StoreError> {
         let table = self.database.begin_read()?.open_table(EVENTS)?;
         let last = table.range((run, 0)..=(run, u64::MAX))?.next_back().transpose()?;
         Ok(last.map_or(0, |(key, _)| key.value().1 + 1))
     }
 
-    /// The metrics of a run, in order of rounds.
+    /// Returns all metrics of a run, in round order.
     pub fn metrics(&self, run: &str) -> Result<Vec<Metrics>, StoreError> {
         let table = self.database.begin_read()?.open_table(METRICS)?;
         table
@@ -328,20 +328,20 @@ impl Store {
             .collect()
     }
 
-    /// At most `limit` lines of metrics of a run from a round on.
+    /// Returns the metrics of at most `limit` rounds, starting at `round`.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if they cannot be read.
     pub fn metrics_from(&self, run: &str, round: u64, limit: usize) -> Result<Vec<Metrics>, StoreError> {
         let table = self.database.begin_read()?.open_table(METRICS)?;
         let rows = table.range((run, round)..=(run, u64::MAX))?.take(limit);
         rows.map(|row| decode(run, row?.1.value())).collect()
     }
 
-    /// The last `limit` lines of metrics of a run, in order.
+    /// Returns the metrics of the last `limit` rounds, in round order.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if they cannot be read.
     pub fn last_metrics(&self, run: &str, limit: usize) -> Result<Vec<Metrics>, StoreError> {
         let table = self.database.begin_read()?.open_table(METRICS)?;
         let rows = table.range((run, 0)..=(run, u64::MAX))?.rev().take(limit);
@@ -351,11 +351,11 @@ impl Store {
         Ok(lines)
     }
 
-    /// At most `limit` events of a run from a sequence number on, and no more than the first that makes
-    /// `bytes` full: a cohort of thousands is one event.
+    /// Returns at most `limit` events starting at `from`, and stops once their size reaches `bytes`. A single
+    /// event can be large, because it may list a cohort of thousands.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if they cannot be read.
     pub fn events_within(
         &self,
         run: &str,
@@ -377,7 +377,7 @@ impl Store {
         Ok(events)
     }
 
-    /// Workers in quarantine.
+    /// Returns the quarantined workers.
     pub fn quarantined(&self) -> Result<BTreeSet<String>, StoreError> {
         let table = self.database.begin_read()?.open_table(QUARANTINE)?;
         table.iter()?.map(|row| Ok(row?.0.value().to_owned())).collect()

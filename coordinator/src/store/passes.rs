@@ -1,4 +1,4 @@
-//! Large vectors between memory and files: each pass takes parts that stay in the cache, on all cores.
+//! Reads, writes and hashes large vectors in cache-sized parts, in parallel.
 
 use proto::{chunk::checksums, digest::Digest, limits::CHUNK_BYTES};
 use rayon::prelude::*;
@@ -11,23 +11,23 @@ use std::{
     thread,
 };
 
-/// Taken at a time: enough for all cores, little enough for their caches.
+/// The size of one part in bytes: large enough to use all cores, and small enough for their caches.
 const PART: usize = 4 * CHUNK_BYTES;
 
-/// Reads what the page cache holds.
+/// Reads from the page cache without blocking, and returns the number of bytes read.
 #[cfg(target_os = "linux")]
 pub(super) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> Option<usize> {
     use rustix::io::{ReadWriteFlags, preadv2};
     preadv2(file, &mut [std::io::IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT).ok()
 }
 
-/// Other systems do not say what would wait.
+/// Always returns `None`, because other systems have no non-blocking file read.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn read_cached(_: &File, _: &mut [u8], _: u64) -> Option<usize> {
     None
 }
 
-/// Fills `bytes` from the start of the file on all cores, comparing checksums of chunks while they are in
+/// Fills `bytes` from the start of the file in parallel, and verifies each chunk's checksum while it is in
 /// the cache.
 pub(super) fn read(file: &File, bytes: &mut [u8], sums: Option<&[u32]>) -> Result<(), String> {
     bytes.par_chunks_mut(PART).enumerate().try_for_each(|(number, part)| {
@@ -42,17 +42,18 @@ pub(super) fn read(file: &File, bytes: &mut [u8], sums: Option<&[u32]>) -> Resul
     })
 }
 
-/// Writes durably over what a spare file of that length held; the disk begins with the first parts while the last are
-/// still on their way to it.
+/// Durably writes a new file, or overwrites a spare one of the same length. Earlier parts are synced while
+/// later ones are still being written.
 pub(super) fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    /// Written before the disk is asked to begin.
+    /// The number of bytes written before each background sync.
     const AHEAD: usize = 32 * 1024 * 1024;
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
     if bytes.len() > AHEAD {
         let disk = file.try_clone()?;
         thread::scope(|scope| {
             let (tell, told) = mpsc::channel();
-            // The system reports a part that did not reach the disk once: a later sync of the same file succeeds.
+            // Check every sync, because the system reports a failed write only once and a later sync
+            // succeeds.
             let begun = scope.spawn(move || told.iter().try_for_each(|()| disk.sync_data()));
             bytes.chunks(AHEAD).try_for_each(|part| {
                 file.write_all(part)?;
@@ -68,7 +69,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     file.sync_data()
 }
 
-/// Name and checksums, of each part while it is in the cache.
+/// Computes a vector's digest and chunk checksums in one pass.
 pub(super) fn survey(bytes: &[u8]) -> (Digest, Arc<[u32]>) {
     let mut hasher = blake3::Hasher::new();
     let mut sums = Vec::with_capacity(bytes.len().div_ceil(CHUNK_BYTES));

@@ -1,17 +1,17 @@
-//! Buffers of one chunk, used again by all that is sent: fresh memory for each would be page faults.
+//! A pool of chunk-sized buffers for downloads, which avoids the page faults of a fresh allocation per chunk.
 
 use bytes::Bytes;
 use proto::limits::CHUNK_BYTES;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Buffers that are kept; more than these are made and dropped.
+/// The maximum number of pooled buffers. Further buffers are allocated and freed as needed.
 const KEPT: usize = 32;
 
-/// Buffers that nobody reads any more.
+/// The buffers that are not in use.
 #[derive(Debug, Default)]
 pub(super) struct Pool(Mutex<Vec<Box<[u8]>>>);
 
-/// A buffer that goes back when it has been sent.
+/// A buffer that returns to its pool when dropped.
 struct Lent {
     buffer: Box<[u8]>,
     size: usize,
@@ -19,7 +19,7 @@ struct Lent {
 }
 
 impl Pool {
-    /// At most a chunk of bytes, as `fill` writes them.
+    /// Returns `size` bytes, at most one chunk, that `fill` has written into a pooled buffer.
     pub(super) fn fill<E>(
         self: &Arc<Self>,
         size: usize,

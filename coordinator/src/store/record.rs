@@ -1,4 +1,4 @@
-//! A run on disk: its record, which a commit replaces, and the lines of its log.
+//! The stored form of a run: its record, which each commit replaces, and the events of its log.
 
 use super::{History, SecureState, Selected};
 use crate::{
@@ -19,96 +19,98 @@ use std::{
     sync::Arc,
 };
 
-/// Whether a stored run still has work to do.
+/// The lifecycle state of a stored run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Stored {
-    /// The run goes on at the next start.
+    /// The run is active and resumes when the coordinator restarts.
     Active {},
-    /// An operator paused it.
+    /// An operator paused the run.
     Paused {},
-    /// All rounds are committed, or it has stopped before its last one.
+    /// All rounds are committed, or the run stopped early.
     Finished {
-        /// Why it has stopped early.
+        /// The reason for stopping early.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
-    /// An operator ended it.
+    /// An operator cancelled the run.
     Cancelled {},
-    /// The run's privacy budget is spent; the last committed model stands.
+    /// The run's privacy budget is spent. The last committed model remains valid.
     Exhausted {
-        /// Answer of the gate that watches the budget.
+        /// The explanation from the budget check.
         reason: String,
     },
-    /// The run ended by itself.
+    /// The run failed.
     Failed {
-        /// Why.
+        /// The reason for the failure.
         reason: String,
     },
 }
 
-/// Everything durable about a run but its log.
+/// All persistent state of a run, except its event log and metrics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunRecord {
     /// The run's id.
     pub id: String,
-    /// Order of submission.
+    /// The run's number, in order of submission.
     pub number: u64,
     /// The run file.
     pub spec: RunSpec,
-    /// State that the run is in.
+    /// The run's lifecycle state.
     pub state: Stored,
     /// Names and shapes of the model's tensors.
     pub tensors: Vec<(String, Vec<usize>)>,
-    /// The server's vectors after the last committed round.
+    /// The digests of the server vectors after the last committed round, by name.
     pub vectors: BTreeMap<String, Digest>,
-    /// Scalars in each vector.
+    /// The number of model parameters, which is also the default length of a vector.
     pub length: u64,
-    /// Scalars in those that have another number of them.
+    /// The lengths of the vectors that differ from `length`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lengths: BTreeMap<String, u64>,
-    /// Rounds committed.
+    /// The number of committed rounds.
     pub round: u64,
     /// The open round.
     pub opening: Option<Opening>,
-    /// Workers ever in a draw.
+    /// Every worker that has ever been a candidate for a cohort.
     pub members: BTreeSet<String>,
     /// Number of members when the last round was committed.
     pub population_before: usize,
-    /// The last committed round that counted each worker.
+    /// For each worker, the last committed round that included its update.
     pub committed: BTreeMap<String, u64>,
-    /// Server vectors as they were after each round that is some worker's last, as far as the algorithm
-    /// recalls them.
+    /// Older server vectors that the algorithm sends to returning workers, for each round that was some
+    /// worker's last.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub recalled: BTreeMap<u64, BTreeMap<String, Digest>>,
-    /// Norm and noise that change from round to round, in a private run.
+    /// The state of a private run's clipping norm and noise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub privacy: Option<PrivacyState>,
-    /// Examples and losses of workers, if the run's sampler asks for them.
+    /// Each worker's example count and loss, if the sampler uses them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub profiles: BTreeMap<String, Profile>,
-    /// Rounds that counted each worker, in a run with a cap on them.
+    /// For each worker, the number of rounds that included its update. Stored only if participation is
+    /// limited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub participations: BTreeMap<String, u64>,
-    /// Tasks and buffer of a run without rounds.
+    /// The tasks and buffer of an asynchronous run.
     #[serde(rename = "ongoing", default, skip_serializing_if = "Option::is_none")]
     pub async_state: Option<AsyncState>,
-    /// Models of older versions that somebody trains on, or whose updates wait.
+    /// The model versions that running tasks or buffered updates refer to.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<u64, Digest>,
-    /// Parts of the model's files that training does not move.
+    /// The parts of the model's file that training does not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<ModelFile>,
-    /// Whether an operator gave its first weights.
+    /// Whether the initial weights were given instead of generated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_given: bool,
-    /// The best round, in a run that asks for it, and the models that are kept for it.
+    /// The best-round selection and its candidate models, if the run selects a best round.
     #[serde(default, skip_serializing_if = "Selected::is_empty")]
     pub selected: Selected,
-    /// Whether client states have begun anew: what workers keep that were not counted since is void.
+    /// Whether client states were reset. If so, the state of any worker without an accepted update since then
+    /// is invalid.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_reset_states: bool,
-    /// Past of the run, from which it can be trained again without a worker.
+    /// The history needed to retrain the run without a worker.
     #[serde(default, skip_serializing_if = "History::is_empty")]
     pub history: History,
     /// Keys and masked updates, in a run with secure aggregation.
@@ -119,19 +121,19 @@ pub struct RunRecord {
     pub signature: Option<RunSignature>,
 }
 
-/// Parts of the files of a run's model that training does not move.
+/// The parts of a model's file that training does not change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelFile {
-    /// Names.
+    /// The description of these parts.
     pub parts: FileParts,
-    /// Bytes of the constants, if there are any.
+    /// The digest of the constants' bytes, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub constants: Option<Digest>,
 }
 
 impl RunRecord {
-    /// A run that was accepted and has no model yet. What its file says of the parts of an external model is not
-    /// believed: it may be copied from another run.
+    /// Creates the record of a new run without a model. Discards any tensor list of an external model,
+    /// because the run file may have been copied from another run.
     pub fn accepted(number: u64, mut spec: RunSpec) -> Self {
         if let ModelSpec::External(model) = &mut spec.model {
             (model.tensors, model.buffers, model.frozen) = Default::default();
@@ -166,12 +168,12 @@ impl RunRecord {
         }
     }
 
-    /// Whether it is known what is trained.
+    /// Returns whether the run has a model.
     pub fn has_model(&self) -> bool {
         self.vectors.contains_key(MODEL)
     }
 
-    /// The run's algorithm, told how the model is made.
+    /// Creates the run's algorithm and gives it the model's tensor shapes.
     pub(crate) fn laid_out(&self) -> Result<Arc<dyn Algorithm>, SpecError> {
         let tensors: Vec<Vec<usize>> = self.tensors.iter().map(|(_, shape)| shape.clone()).collect();
         let mut algorithm = self.spec.make_algorithm()?;
@@ -179,7 +181,7 @@ impl RunRecord {
         Ok(algorithm.into())
     }
 
-    /// Names the server's vectors after a round.
+    /// Sets the digests and lengths of the server vectors.
     pub fn name(&mut self, server: &Vectors, digests: BTreeMap<String, Digest>) {
         let length = |vector: &Vector| vector.len() as u64;
         let others = server.iter().filter(|(_, vector)| length(vector) != self.length);
@@ -187,13 +189,13 @@ impl RunRecord {
         self.vectors = digests;
     }
 
-    /// Scalars in a vector.
+    /// Returns the length of the named vector.
     pub fn length_of(&self, name: &str) -> u64 {
         self.lengths.get(name).copied().unwrap_or(self.length)
     }
 
-    /// Keeps what `algorithm` will recall of the round that was just committed, and forgets rounds that
-    /// are no worker's last any more.
+    /// Keeps the vectors of the newly committed round that `algorithm` later sends to returning workers.
+    /// Drops those of rounds that are no longer any worker's last.
     pub fn recall(&mut self, round: u64, algorithm: &dyn Algorithm) {
         let kept = |(name, _): &(&str, &str)| Some(((*name).to_owned(), *self.vectors.get(*name)?));
         let kept: BTreeMap<String, Digest> = algorithm.recalled().iter().filter_map(kept).collect();
@@ -204,12 +206,12 @@ impl RunRecord {
         self.recalled.retain(|round, _| last.contains(round));
     }
 
-    /// Keeps which workers a round has counted, and what their updates have told.
+    /// Records the workers whose updates a round included, and their statistics.
     pub(crate) fn count(&mut self, round: u64, counted: &[Counted]) {
         for counted in counted {
             self.note_first(&counted.worker, round);
         }
-        // Without rounds, the machine knows which version each worker was counted for.
+        // In an asynchronous run, the machine tracks the version that each worker contributed to.
         if self.spec.asynchronous.is_none() {
             self.committed.extend(counted.iter().map(|counted| (counted.worker.clone(), round)));
         }
@@ -221,7 +223,7 @@ impl RunRecord {
         self.profile(counted);
     }
 
-    /// Keeps what the counted updates have told of their workers, if the sampler asks for it.
+    /// Updates the workers' profiles from their accepted updates, if the sampler uses profiles.
     pub fn profile(&mut self, counted: &[Counted]) {
         if self.spec.cohort.sampler.is_some_and(needs_profiles) {
             let of = |counted: &Counted| {
@@ -232,7 +234,7 @@ impl RunRecord {
         }
     }
 
-    /// Keeps the model of the round that was just committed until it is known how good it is.
+    /// Keeps the newly committed model until its evaluation shows whether it is the best.
     pub fn keep_for_judgement(&mut self, round: u64) {
         if self.spec.evaluation.best.is_some() {
             let kept = [MODEL, BUFFERS].into_iter();
@@ -241,14 +243,15 @@ impl RunRecord {
         }
     }
 
-    /// Takes over what the machine knows now, and forgets models that cannot be the best any more.
+    /// Copies the machine's best-round selection, and drops the models that can no longer be the best.
     pub fn judge_by(&mut self, selection: Option<&Selection>) {
         let Some(selection) = selection else { return };
         self.selected.selection.clone_from(selection);
         self.selected.models.retain(|round, _| selection.needs(*round));
     }
 
-    /// The record with the model of a round that is kept, as if that were the last one; `None`: it is not kept.
+    /// Returns the record as if `round` were the last committed one, or `None` if that round's model was not
+    /// kept.
     pub(crate) fn after(&self, round: u64) -> Option<Self> {
         let kept = self.selected.models.get(&round)?.clone();
         let mut record = Self { round: round + 1, ..self.clone() };
@@ -256,8 +259,8 @@ impl RunRecord {
         Some(record)
     }
 
-    /// Takes over what `machine` must find after a restart. Once `committed`, the buffer of a run without rounds is a
-    /// version and no longer a buffer.
+    /// Copies the state that `machine` needs after a restart. Pass `committed` to leave out an asynchronous
+    /// run's buffer, which the commit consumes.
     pub fn follow(&mut self, machine: &Machine, committed: bool) {
         self.members.clone_from(machine.members());
         self.judge_by(machine.selection());
@@ -271,7 +274,7 @@ impl RunRecord {
         self.keep_versions();
     }
 
-    /// Keeps the models that tasks and buffer refer to, and no others: the present one is among the vectors.
+    /// Keeps exactly the model versions that tasks and buffered updates refer to.
     fn keep_versions(&mut self) {
         let Some(async_state) = &self.async_state else { return };
         let used: BTreeSet<u64> = async_state
@@ -284,13 +287,13 @@ impl RunRecord {
         self.versions.retain(|version, _| used.contains(version));
     }
 
-    /// The model that workers of a round train on: the present one, or that of an older version.
+    /// Returns the model that workers train on in this round: the current model, or an older version.
     pub fn model_of(&self, round: u64) -> Option<Digest> {
         let present = || self.vectors.get(MODEL).filter(|_| round == self.round);
         self.versions.get(&round).or_else(present).copied()
     }
 
-    /// Every vector that the run needs.
+    /// Returns the digests of all vectors that the run needs.
     pub fn digests(&self) -> BTreeSet<Digest> {
         let recalled = self.recalled.values().flat_map(BTreeMap::values);
         let buffer = self.async_state.iter().flat_map(|async_state| &async_state.buffer);
@@ -303,9 +306,9 @@ impl RunRecord {
         own.chain(recalled).chain(updates).chain(kept).copied().collect()
     }
 
-    /// Makes void what workers keep of the run. That they were counted stays known, and with it whom the run can forget.
+    /// Invalidates all client states. The record of past participation is kept, because unlearning needs it.
     pub(crate) fn void_client_states(&mut self) {
-        // Records of older versions tell it by these rounds alone.
+        // In older records, `committed` is the only evidence of participation.
         for worker in self.committed.keys().cloned().collect::<Vec<_>>() {
             self.note_first(&worker, 0);
         }
@@ -315,24 +318,26 @@ impl RunRecord {
         self.has_reset_states = true;
     }
 
-    /// Whether a worker that was counted last in round `committed` begins with an empty client state.
+    /// Returns whether a worker must start from an empty client state. `committed` is the last round that
+    /// included it.
     pub fn begins_anew(&self, committed: Option<u64>) -> bool {
         self.has_reset_states && committed.is_none()
     }
 
-    /// Takes the keys of the open round's members, in a run with secure aggregation.
+    /// Fixes the masking group of a secure run's open round from its members' current keys.
     pub(crate) fn draw_circle(&mut self) {
         if let Some(secure) = &mut self.secure {
             secure.draw_circle(self.opening.as_ref());
         }
     }
 
-    /// Whether helpers may have opened a sum of the open round. It is paid for, whatever becomes of the round.
+    /// Returns whether helpers may have unmasked the open round's sum. If so, the round is charged even if it
+    /// is void.
     pub(crate) fn may_be_opened(&self) -> bool {
         self.secure.as_ref().is_some_and(|secure| secure.is_spent || secure.closing.is_some())
     }
 
-    /// Forgets the circle and the updates of a round that is over.
+    /// Clears the masking group and masked updates of a finished round.
     pub(crate) fn end_secure_round(&mut self) {
         if let Some(secure) = &mut self.secure {
             secure.end_round();
@@ -340,22 +345,22 @@ impl RunRecord {
         }
     }
 
-    /// Forgets keys and updates of a run that has ended, but not that workers may have taken part in its open round: an
-    /// operator may let the run go on.
+    /// Clears the keys and masked updates of an ended run. Remembers whether a round was open, because an
+    /// operator may resume the run.
     pub(crate) fn end_secure_run(&mut self) {
         let Some(secure) = self.secure.take() else { return };
-        // Workers erase their keys, too: a run that goes on draws another circle.
+        // Workers also erase their keys, so a resumed run needs a new masking group.
         self.opening = None;
         let is_spent = secure.is_spent || !secure.members.is_empty();
         self.secure = is_spent.then(|| SecureState { is_spent, ..SecureState::default() });
     }
 
-    /// Whether the run is over. An operator may still let a failed or a finished one go on.
+    /// Returns whether the run has ended. An operator may still resume a failed run or extend a finished one.
     pub fn has_ended(&self) -> bool {
         !matches!(self.state, Stored::Active {} | Stored::Paused {})
     }
 
-    /// State that a machine goes on from.
+    /// Returns the state from which the state machine starts.
     pub fn restored(&self) -> Restored {
         Restored {
             round: self.round,
@@ -381,13 +386,13 @@ impl RunRecord {
     }
 }
 
-/// One line of a run's log.
+/// One event in a run's log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredEvent {
-    /// Number of the line, from 0 and without gaps.
+    /// The event's sequence number, counted from 0 without gaps.
     pub sequence: u64,
     /// Milliseconds since 1970.
     pub time_ms: u64,
-    /// Event that the line tells.
+    /// The event itself.
     pub event: RunEvent,
 }

@@ -1,5 +1,5 @@
-//! Facts of a run with secure aggregation that a crash must not lose: how workers have introduced themselves, who is in the
-//! circle of the open round, and the one set of updates that is being summed up.
+//! The state of a secure run that must survive a crash: the workers' keys, the open round's masking group,
+//! and the one set of updates that is being unmasked.
 
 use crate::machine::Opening;
 use masks::{Introduction, Receipt};
@@ -7,34 +7,35 @@ use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Durable facts about masks.
+/// The persistent state of secure aggregation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecureState {
     /// Keys of the workers, by name.
     pub introductions: BTreeMap<String, Introduction>,
-    /// Members of the open round's circle, in order of their names, with the keys that they had when it was drawn.
+    /// The open round's masking group in name order, with the keys that its members had when it was formed.
     pub members: Vec<Introduction>,
-    /// Set of updates that is being summed up.
+    /// The set of updates that is being unmasked.
     pub closing: Option<ClosingState>,
-    /// Whether the run ended while the next round was open. That round is void: workers take part in none with a second
-    /// circle, since the difference of two sums would be somebody's update.
+    /// Whether the run ended while its next round was open. That round must be void: workers never join a
+    /// second group for one round, because the difference of two sums could reveal an update.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_spent: bool,
 }
 
-/// A set of masked updates. Once a helper was asked to vote for it, the round has no other.
+/// A stored set of masked updates. Once a helper has been asked to vote for it, the round cannot have
+/// another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosingState {
-    /// Their masked sum.
+    /// The digest of the masked sum.
     pub sum: Digest,
-    /// Sealed parts of all of them, end to end.
+    /// The digest of the updates' concatenated encrypted shares.
     pub sealed: Digest,
     /// Salts and tags, by the member's index.
     pub receipts: BTreeMap<usize, Receipt>,
 }
 
 impl SecureState {
-    /// Takes the keys of the open round's members as they are now; they stay as long as the round.
+    /// Fixes the open round's masking group from its members' current keys, unless it is already fixed.
     pub(super) fn draw_circle(&mut self, opening: Option<&Opening>) {
         let Some(opening) = opening else { return self.end_round() };
         if self.members.is_empty() {
@@ -43,7 +44,7 @@ impl SecureState {
         }
     }
 
-    /// Forgets the circle and the set of updates.
+    /// Clears the masking group and the set of updates.
     pub(super) fn end_round(&mut self) {
         self.members.clear();
         self.closing = None;

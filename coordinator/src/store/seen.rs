@@ -1,11 +1,12 @@
-//! Times at which workers were last seen, so that one that does not come back after a restart is still known.
+//! Stores when each worker was last seen, so that a worker that does not reconnect after a restart is still
+//! listed.
 
 use super::{Store, StoreError, backup::Copying};
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use std::collections::BTreeMap;
 
 const SEEN: TableDefinition<&str, u64> = TableDefinition::new("seen");
-/// Workers that were away for longer are forgotten.
+/// Workers that have not been seen for this long are forgotten.
 const MEMORY_MS: u64 = 90 * 24 * 3600 * 1000;
 
 /// Creates the table.
@@ -18,10 +19,10 @@ pub(super) fn copy(copying: &Copying<'_>) -> Result<(), StoreError> {
     copying.table(SEEN)
 }
 
-/// Workers by name, and when they were last seen, in milliseconds since 1970.
+/// Returns the time at which each worker was last seen, in milliseconds since 1970.
 ///
 /// # Errors
-/// If they cannot be read.
+/// Fails if the table cannot be read.
 pub fn last_seen(store: &Store) -> Result<BTreeMap<String, u64>, StoreError> {
     let table = store.database.begin_read()?.open_table(SEEN)?;
     table
@@ -31,10 +32,10 @@ pub fn last_seen(store: &Store) -> Result<BTreeMap<String, u64>, StoreError> {
         .collect()
 }
 
-/// Writes down when these workers were last seen, and forgets all who were last seen long before `now_ms`.
+/// Stores when these workers were last seen, and removes workers not seen in the 90 days before `now_ms`.
 ///
 /// # Errors
-/// If the disk does not take it.
+/// Fails if the table cannot be written.
 pub fn set_last_seen(store: &Store, workers: &BTreeMap<String, u64>, now_ms: u64) -> Result<(), StoreError> {
     let transaction = store.database.begin_write()?;
     {

@@ -11,26 +11,26 @@ use std::collections::BTreeMap;
 /// Best round of a run with `evaluation.best`, and the models that are kept for it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Selected {
-    /// Values of the evaluated rounds, as far as the choice needs them.
+    /// The scores of the evaluated rounds that the selection still needs.
     #[serde(default)]
     pub selection: Selection,
-    /// Model and buffers after the best round, and after those whose evaluation is not known.
+    /// The model and buffers of the best round, and of rounds whose evaluation is pending.
     #[serde(default)]
     pub models: BTreeMap<u64, BTreeMap<String, Digest>>,
 }
 
 impl Selected {
-    /// Whether there is nothing to keep.
+    /// Returns whether the selection is empty.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Every vector that is kept.
+    /// Returns the digests of all kept vectors.
     pub fn digests(&self) -> impl Iterator<Item = &Digest> {
         self.models.values().flat_map(BTreeMap::values)
     }
 
-    /// The best round and its model.
+    /// Returns the best round and the digest of its model.
     pub fn best(&self) -> Option<(Scored, Digest)> {
         let best = self.selection.best()?;
         Some((best, *self.models.get(&best.round)?.get(MODEL)?))

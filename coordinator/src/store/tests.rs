@@ -1,4 +1,4 @@
-//! The store against a real directory.
+//! Tests of the store on a real directory.
 
 use super::*;
 use crate::machine::Opening;
@@ -215,17 +215,17 @@ fn a_release_is_paid_for_once_and_only_if_it_fits() {
         }
     };
     assert!(last.0.contains("above the budget of 5") && last.1 <= 5.0, "{last:?}");
-    // Nothing of a refused release is written, not the record either.
+    // A refused release writes nothing, not even the record.
     let mut next = record.clone();
     next.round = 99;
     assert!(matches!(released(&store, &next, rounds + 1), Release::Refused(_)));
     assert_eq!(store.runs().unwrap()[0].round, record.round);
     assert_eq!(store.journal("d").unwrap().unwrap().ledger().events().len() as u64, rounds);
-    // Another promise cannot be added up.
+    // A release with a different adjacency cannot be added to the same ledger.
     let other = Payment { adjacency: privacy::Adjacency::AddRemove, ..payment(rounds + 1, 50.0) };
     let refused = store.release(&next, &[], None, &other).unwrap();
     assert!(matches!(refused, Release::Refused(why) if why.contains("state the same")));
-    // Until an operator says so.
+    // The budget stays spent until an operator resets the ledger.
     assert_eq!(store.reset_ledger("d", "the data was replaced").unwrap(), Some(1));
     assert_eq!(store.reset_ledger("e", "x").unwrap(), None);
     assert!(matches!(released(&store, &next, rounds + 1), Release::Done { .. }));
@@ -302,7 +302,7 @@ fn a_run_can_forget_a_worker_that_was_counted_before_client_states_began_anew() 
     assert_eq!((run.first_counted("a"), run.begins_anew(None), run.committed.len()), (Some(0), true, 0));
 }
 
-/// Record of a finished run, as the program of commit 0cf2663 wrote it.
+/// Uses the record of a finished run as release 0cf2663 wrote it.
 #[test]
 fn records_of_the_released_program_are_read_and_written_as_they_were() {
     let digest = "0707070707070707070707070707070707070707070707070707070707070707";
@@ -323,7 +323,7 @@ fn records_of_the_released_program_are_read_and_written_as_they_were() {
     assert_eq!((&read.state, read.selected.is_empty()), (&Stored::Finished { reason: None }, true));
     let value = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
     let mut written = value(&String::from_utf8(encode(&read)).unwrap());
-    // Keys that a run file leaves out have their defaults there.
+    // Keys that the run file omits are written with their defaults.
     written["spec"] = value(spec);
     assert_eq!(written, value(&record));
     let read: Metrics = decode("a line", line.as_bytes()).unwrap();

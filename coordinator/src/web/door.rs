@@ -1,5 +1,5 @@
-//! Admission to the page: with TLS it is for operators and observers, whose certificates are checked as in every
-//! call.
+//! Access control for the dashboard. With TLS, only operators and observers are admitted, and their
+//! certificates are checked as for gRPC calls.
 
 use crate::access::Access;
 use identity::{Identity, IdentityError};
@@ -7,7 +7,7 @@ use page::http::Door;
 use rustls::ServerConfig;
 use std::sync::Arc;
 
-/// The door of a coordinator's page.
+/// Admits clients to the coordinator's dashboard.
 pub(super) struct ForReaders {
     access: Arc<Access>,
     tls: Option<Arc<ServerConfig>>,

@@ -1,4 +1,4 @@
-//! The page's memory of a run, so that a second look costs little and a thousandth costs the same.
+//! Caches the dashboard's view of a run, so that repeated requests stay cheap.
 
 use super::privacy_cost;
 use crate::{
@@ -14,26 +14,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A look is used again for so long.
+/// How long a cached view is reused.
 const FRESH: Duration = Duration::from_secs(1);
-/// A run that does not answer within this time is shown as it was.
+/// If the run's actor does not reply within this time, the previous status is shown.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// Lines of metrics that one look reads; the next one goes on.
+/// The most metrics records that one refresh reads. The next refresh continues from there.
 const LINES: usize = 20_000;
 
-/// A run as it was seen last.
+/// The cached view of one run.
 #[derive(Default)]
 pub(super) struct Known {
-    /// Time of the last look, number of events at that time, and whether the run had ended.
+    /// The time of the last refresh, the number of events then, and whether the run had ended.
     seen: Option<(Instant, u64, bool)>,
     history: History,
-    /// Entries of the ledger, and what follows from them.
+    /// The number of ledger entries, and the privacy summary computed from them.
     promise: Option<(usize, Privacy)>,
     run: Arc<Run>,
 }
 
 impl Known {
-    /// The run as it is now, or was a moment ago.
+    /// Returns the run's view, refreshing it if it is out of date.
     pub(super) async fn look(&mut self, handle: &RunHandle, store: &Arc<Store>) -> Arc<Run> {
         let (next, ended) = *handle.log.borrow();
         let over = |seen: &(Instant, u64, bool)| seen.2 && seen.1 == next;
@@ -65,15 +65,15 @@ impl Known {
             run.privacy = promise.as_ref().map(|(_, privacy)| privacy.clone());
             (self.history, self.promise) = (history, promise);
         }
-        // A log that is not read to its end is read on at the next look.
+        // If the metrics were not read completely, the next request continues at once.
         self.seen = whole.then(|| (Instant::now(), next, ended));
         self.run = Arc::new(run);
         Arc::clone(&self.run)
     }
 }
 
-/// Result of a look: the history; the same with the lines that may still change, once all others were read;
-/// entries of the ledger and what follows from them; and what went wrong.
+/// The result of a refresh: the final metrics, the same plus those that may still change (once all are read),
+/// the privacy summary, and any error.
 type Reading = (History, Option<History>, Option<(usize, Privacy)>, Option<StoreError>);
 
 fn read(

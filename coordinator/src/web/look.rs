@@ -1,4 +1,4 @@
-//! Collecting what pages show.
+//! Collects the data that the dashboard and the Prometheus endpoint show.
 
 use super::Known;
 use crate::{disk, run::RunHandle, service::Service, store::StoredEvent};
@@ -15,23 +15,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Runs that are remembered.
+/// The maximum number of cached runs.
 const MOST: usize = 256;
-/// Runs that metrics tell of beside those under way.
+/// The number of ended runs that Prometheus metrics include, in addition to the active ones.
 const ENDED: usize = 50;
-/// Runs that are looked at together.
+/// The number of runs that are refreshed concurrently.
 const AT_ONCE: usize = 16;
-/// Lists of workers and certificates are used again for so long.
+/// How long the lists of workers and certificates are cached.
 const FRESH: Duration = Duration::from_secs(1);
-/// Lines of metrics on a run's page.
+/// The number of metrics records on a run's page.
 const LINES: usize = 20;
-/// Bytes of events that are read for one part of a log.
+/// The maximum size in bytes of the events on one page of a log.
 const LOG_BYTES: usize = 1 << 20;
 
-/// Memory of each run that somebody looked at; one look at a time.
+/// The cached view of each requested run. Its lock allows one refresh at a time.
 type Memory = Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Known>>>>;
 
-/// Looks at a coordinator.
+/// The dashboard's cached access to a coordinator.
 pub(super) struct Looks {
     service: Service,
     memory: Memory,
@@ -49,7 +49,7 @@ impl Looks {
         }
     }
 
-    /// The coordinator itself.
+    /// Returns the status of the coordinator itself.
     pub(super) fn site(&self) -> Site {
         let fleet = self.service.fleet();
         let (serving, trouble) = self.service.parts.health.told();
@@ -63,7 +63,7 @@ impl Looks {
         }
     }
 
-    /// Facts that only metrics tell.
+    /// Returns the operational figures that only the Prometheus endpoint shows.
     pub(super) async fn operation(&self) -> Operation {
         let parts = &self.service.parts;
         Operation {
@@ -75,7 +75,7 @@ impl Looks {
         }
     }
 
-    /// Certificates, which are read once a second at most.
+    /// Returns the certificates, reading them at most once a second.
     async fn certificates(&self) -> Vec<Certificate> {
         let mut read = self.certificates.lock().await;
         if let Some((_, known)) = read.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
@@ -90,12 +90,12 @@ impl Looks {
         certificates
     }
 
-    /// A run by its id alone: names may be given twice.
+    /// Finds a run by id only, because names need not be unique.
     pub(super) fn find(&self, id: &str) -> Option<RunHandle> {
         self.service.fleet().run(id).filter(|run| run.shared.id == id)
     }
 
-    /// Every run, the newest first.
+    /// Returns all runs, newest first.
     fn newest(&self) -> Vec<RunHandle> {
         let mut runs = self.service.fleet().runs();
         runs.reverse();
@@ -114,27 +114,27 @@ impl Looks {
         known.look(handle, &self.service.parts.store).await
     }
 
-    /// Part of all runs.
+    /// Returns one page of the list of runs.
     pub(super) async fn part(&self, page: usize, size: usize) -> ListPage<Run> {
         let part = ListPage::of(self.newest(), page, size);
         part.with(self.all(&part.items).await)
     }
 
-    /// Some at a time: one that has no time to answer does not hold up the others.
+    /// Refreshes several runs concurrently, so that a busy run does not delay the others.
     async fn all(&self, handles: &[RunHandle]) -> Vec<Run> {
         let looks = stream::iter(handles.to_vec())
             .map(|handle| async move { Run::clone(&*self.look(&handle).await) });
         looks.buffered(AT_ONCE).collect().await
     }
 
-    /// The runs that metrics tell of: those under way, and the newest of the others.
+    /// Returns the runs for Prometheus: the active ones and the newest ended ones.
     pub(super) async fn for_metrics(&self) -> Vec<Run> {
         let (ended, active): (Vec<_>, Vec<_>) = self.newest().into_iter().partition(RunHandle::has_ended);
         let told: Vec<RunHandle> = active.into_iter().chain(ended.into_iter().take(ENDED)).collect();
         self.all(&told).await
     }
 
-    /// A run with its newest lines and events; `None`: there is none of that id.
+    /// Returns a run with its latest metrics and events, or `None` if there is no run with this id.
     pub(super) async fn detail(&self, id: &str, events: u64) -> Option<Result<Detail, String>> {
         let handle = self.find(id)?;
         let run = Run::clone(&*self.look(&handle).await);
@@ -153,7 +153,7 @@ impl Looks {
         }))
     }
 
-    /// Part of a run's log from an event on, the newest without one.
+    /// Returns one page of a run's log, starting at `from` or else ending at the newest event.
     pub(super) async fn log(
         &self,
         id: &str,
@@ -169,8 +169,8 @@ impl Looks {
         Some(read.map(|events| (run, from, events.iter().map(line).collect())))
     }
 
-    /// Part of the workers: those in quarantine, those who are there, the others. Listing them takes the lock
-    /// that sessions take, so it is done once a second at most.
+    /// Returns one page of workers: quarantined first, then connected, then the rest. Listing takes the lock
+    /// that sessions use, so the list is refreshed at most once a second.
     pub(super) fn workers(&self, page: usize, size: usize) -> Workers {
         let all = {
             let mut listed = self.workers.lock().unwrap_or_else(PoisonError::into_inner);

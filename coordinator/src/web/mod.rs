@@ -1,8 +1,8 @@
-//! The coordinator's page: what it shows is collected here and rendered by the crate `page`.
+//! The coordinator's dashboard. This module collects the data, and the `page` crate renders it.
 //!
-//! Nothing that a reader does can hold up a run. Lists come in parts, histories are bounded, what was
-//! collected is used again for a second whoever asks, a run that has no time to answer is shown as it was,
-//! and whatever reads the store does so beside its writers.
+//! A viewer can never slow down a run. Lists are paginated, histories are bounded, and results are cached for
+//! a second across all viewers. A busy run is shown with its previous status, and store reads do not block
+//! writers.
 
 mod door;
 mod known;
@@ -26,17 +26,17 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// Runs in a part of the list.
+/// The number of runs per page.
 const RUNS: usize = 50;
-/// Workers in a part of the list.
+/// The number of workers per page.
 const WORKERS: usize = 200;
-/// Events in a part of a log.
+/// The number of events per page.
 const EVENTS: u64 = 50;
 
-/// Listens where the configuration says that the page is, if it says so.
+/// Binds the dashboard's address, if one is configured.
 ///
 /// # Errors
-/// If the page may not be there, or the address is taken.
+/// Fails if the configuration is not allowed, or the address is in use.
 pub async fn bind_page(config: &Config) -> Result<Option<TcpListener>, ServeError> {
     let Some(page) = &config.page else { return Ok(None) };
     page.check(config.tls.is_some())?;
@@ -46,7 +46,7 @@ pub async fn bind_page(config: &Config) -> Result<Option<TcpListener>, ServeErro
     Ok(Some(listener))
 }
 
-/// Serves the page until told to stop.
+/// Serves the dashboard until `stop` is cancelled.
 pub(crate) async fn serve(service: Service, listener: TcpListener, stop: CancellationToken) {
     let secure = service.parts.config.page.as_ref().is_some_and(|page| page.tls);
     let door = ForReaders::new(Arc::clone(&service.parts.access), secure);
@@ -93,9 +93,9 @@ fn no_run(id: &str) -> Answer {
     http::failure(StatusCode::NOT_FOUND, &format!("no run `{short}`"))
 }
 
-/// `/runs/ID` and `/runs/ID.json`.
+/// Serves `/runs/ID` and `/runs/ID.json`.
 async fn run(State(looks): Site, Path(name): Path<String>) -> Answer {
-    // A run may have a dot in its name, even `.json`.
+    // A run's name may contain a dot, and may even end in `.json`.
     let (id, is_json) = match name.strip_suffix(".json") {
         Some(id) if looks.find(&name).is_none() => (id, true),
         _ => (name.as_str(), false),
@@ -116,7 +116,7 @@ async fn log(State(looks): Site, Path(id): Path<String>, uri: Uri) -> Answer {
     }
 }
 
-/// An object with run, events (all there are), from and log.
+/// Serves a JSON object with `run`, `events` (the total number), `from` and `log`.
 async fn log_json(State(looks): Site, Path(id): Path<String>, uri: Uri) -> Answer {
     match looks.log(&id, http::number(&uri, "from"), EVENTS).await {
         None => no_run(&id),
@@ -141,7 +141,7 @@ async fn prometheus(State(looks): Site) -> Answer {
     http::metrics(metrics::of_site(&looks.site(), &looks.operation().await, &runs))
 }
 
-/// Health for whoever watches the process: 503 while it cannot do its work. An object with serving, trouble.
+/// Serves a JSON object with `serving` and `trouble`. The status is 503 while the coordinator is not serving.
 async fn health(State(looks): Site) -> Answer {
     let site = looks.site();
     let mut answer = http::json(&json!({"serving": site.serving, "trouble": site.trouble}));

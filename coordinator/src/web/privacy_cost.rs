@@ -1,11 +1,11 @@
-//! The promise of a private run, and what it has cost by its ledger: the ε of `starling privacy ledger show` at the
-//! run's δ, unless the run file names another accountant.
+//! Summarises a private run's guarantee and its cost so far. The ε matches `starling privacy ledger show` at
+//! the run's δ, unless the run file names another accountant.
 
 use crate::private::PrivateAggregator;
 use page::view::Privacy;
 use privacy::{Journal, accountants::report};
 
-/// Promise of a run and its cost so far, from its aggregator and the ledger of its data set.
+/// Builds the summary from a run's privacy mechanism and its dataset's ledger.
 pub(super) fn of(aggregator: &PrivateAggregator, dataset: &str, journal: Option<&Journal>) -> Privacy {
     let spec = aggregator.spec();
     let plan = aggregator.plan();

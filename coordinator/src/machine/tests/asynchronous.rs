@@ -1,4 +1,4 @@
-//! Runs without rounds, in virtual time.
+//! Tests of asynchronous runs, in virtual time.
 
 use crate::machine::{
     tests::{DIGEST, assigned, rules},
@@ -19,7 +19,7 @@ fn fedbuff(buffer_size: usize, concurrency: Option<usize>) -> Rules {
     Rules { rounds: 9, min_updates: 1, min_workers: 2, asynchronous, ..rules() }
 }
 
-/// A machine, and a disk that has what was persisted or committed.
+/// A machine with a simulated disk that holds the last persisted or committed state.
 struct Story {
     machine: Machine,
     rules: Rules,
@@ -81,7 +81,7 @@ impl Story {
         self.at(now, Event::Committed { round, digest: DIGEST })
     }
 
-    /// The process dies and comes back with what the disk has.
+    /// Simulates a crash and a restart from the disk.
     fn crash(&mut self, now: Millis) -> Vec<Action> {
         self.machine = Machine::new(self.rules.clone(), self.disk.clone());
         self.at(now, Event::Start)
@@ -126,7 +126,7 @@ fn a_full_buffer_makes_a_version_and_nobody_waits_for_the_slow() {
     let next = story.confirm(5);
     assert_eq!(assigned(&next), ["a", "b"]);
     assert_eq!(story.tasks(), [("a", 1), ("b", 1), ("c", 0)]);
-    // The slow one is a version behind, and counts less.
+    // The slow worker is one version behind, so its update has a lower weight.
     assert_eq!(story.update(6, "c", 0), Decision::Accept);
     assert_eq!(story.buffer(), [("c", 0, 1)]);
     let weight = story.log.iter().find_map(|action| match action {
@@ -145,7 +145,7 @@ fn as_many_train_as_may_and_free_places_are_taken() {
     story.update(2, "a", 0);
     assert_eq!(story.tasks().len(), 2);
     assert!(!story.tasks().contains(&("a", 0)));
-    // A lost worker gives its place to another when it was waited for long enough.
+    // A disconnected worker loses its slot once the rejoin timeout has passed.
     let lost = story.tasks()[0].0.to_owned();
     story.at(3, Event::Left { worker: lost.clone() });
     assert_eq!(story.tasks().len(), 2);
@@ -185,7 +185,7 @@ fn a_crash_loses_and_doubles_nothing() {
     assert_eq!(assigned(&back), ["b"], "a and c are in the buffer");
     assert_eq!(story.update(12, "a", 0), Decision::Duplicate);
     assert_eq!(story.update(12, "b", 0), Decision::Accept);
-    // The last update was not persisted: the commit makes it durable, or it comes again.
+    // The last update was not persisted, because the commit would have done that. The worker sends it again.
     story.crash(20);
     assert_eq!(story.buffer().len(), 2);
     assert_eq!(story.update(21, "b", 0), Decision::Accept, "the same bytes, offered again");
@@ -239,7 +239,7 @@ fn a_task_ends_at_its_deadline_and_is_not_waited_for_again() {
             .iter()
             .any(|a| matches!(a, Action::Publish(RunEvent::Late { workers, .. }) if workers == &["b"]))
     );
-    // Two workers cannot fill a buffer of three: what there is makes the version.
+    // Two workers cannot fill a buffer of three, so the partial buffer is committed.
     assert!(story.is_committing());
     story.confirm(10_002);
     assert_eq!(story.tasks(), [("a", 1), ("b", 1)], "late is asked again, since a place is free");
@@ -262,7 +262,8 @@ fn fewer_workers_than_places_in_the_buffer_do_not_hang() {
     story.update(5, "a", 1);
     story.at(6, Event::Left { worker: "b".into() });
     story.at(3_006, Event::Timer(Token::Rejoin { worker: "b".into(), since: 6 }));
-    // One of two updates, and nobody trains: said, until somebody comes.
+    // With one of two updates and no worker training, the run reports that it is waiting until a worker
+    // joins.
     assert_eq!(story.log.last(), Some(&Action::Publish(RunEvent::Waiting { eligible: 1, needed: 2 })));
     assert_eq!(assigned(&story.join(4_000, &["c"])), ["c"]);
     story.update(4_001, "c", 1);

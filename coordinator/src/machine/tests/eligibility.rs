@@ -1,4 +1,4 @@
-//! Workers whose model or program is another one: they decline once, not in each round.
+//! Tests that a worker with an incompatible model or binary declines once instead of in every round.
 
 use crate::machine::{
     tests::{DIGEST, assigned, rules},
@@ -6,7 +6,7 @@ use crate::machine::{
 };
 use proto::v1::DeclineReason;
 
-/// Opens the first of some rounds for these workers.
+/// Opens the first round of a run with these workers.
 fn open(workers: &[&str]) -> (Machine, Vec<Action>) {
     let mut machine = Machine::new(
         Rules { rounds: 9, min_workers: workers.len(), min_updates: 1, ..rules() },
@@ -23,7 +23,7 @@ fn decline(machine: &mut Machine, worker: &str, round: u64, reason: DeclineReaso
     machine.handle(Event::Declined { worker, round, reason, detail }, 2);
 }
 
-/// Counts an update of `a`, which ends the round; gives the orders for the next one.
+/// Completes the round with an update from `a`, and returns the workers assigned to the next round.
 fn next(machine: &mut Machine, round: u64) -> Vec<String> {
     let facts = Facts { examples: 5, train_loss: None, seconds: 0.1 };
     machine.handle(Event::Update { worker: "a".into(), round, facts }, 3);

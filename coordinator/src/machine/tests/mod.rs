@@ -1,4 +1,5 @@
-//! The machine in virtual time: each test is a story of events and what must follow.
+//! Tests of the state machine in virtual time. Each test sends a sequence of events and checks the resulting
+//! actions.
 
 mod asynchronous;
 mod eligibility;
@@ -407,7 +408,7 @@ fn a_pause_while_the_disk_works_is_persisted_after_the_commit() {
     for worker in ["a", "b", "c"] {
         story.update(1, worker, 0);
     }
-    // The driver still holds the record before the commit, the disk may have the one after it.
+    // The driver still holds the record from before the commit, while the disk may already have the new one.
     assert!(!story.at(2, Event::Command(Command::Pause)).contains(&Action::Persist));
     let closed = story.at(3, Event::Committed { round: 0, digest: DIGEST });
     assert!(closed.contains(&Action::Persist));
@@ -477,7 +478,7 @@ fn slow_is_not_stuck() {
     let motion = Event::Timer(Token::Motion { round: 0 });
     assert!(!story.at(4_000, motion.clone()).iter().any(|a| matches!(a, Action::Publish(_))));
     story.at(6_500, progress(2));
-    // The same again is no progress.
+    // A repeated report is not progress.
     story.at(7_000, Event::Progress { worker: "b".into(), round: 0, mark: (2, 1) });
     story.at(7_000, motion.clone());
     let looked = story.at(7_500, motion);
@@ -488,7 +489,7 @@ fn slow_is_not_stuck() {
     let late = story.at(10_000, Event::Timer(Token::Deadline { round: 0, attempt: 0 }));
     let (workers, stuck) = (vec!["a".into(), "b".into(), "c".into()], vec!["b".into()]);
     assert!(late.contains(&Action::Publish(RunEvent::Late { round: 0, workers, stuck })), "{late:?}");
-    // One that hangs is told to stop before it is asked again; one that is slow goes on.
+    // A stalled worker is told to stop before it is reassigned. A slow worker continues.
     let abandoned = |w: &str| late.iter().any(|a| matches!(a, Action::Abandon { worker, .. } if worker == w));
     assert!(abandoned("b") && !abandoned("a"));
     assert_eq!(assigned(&late), ["a", "b"]);
@@ -533,7 +534,7 @@ fn substitutes_are_durable_before_they_are_asked() {
 fn refusals_do_not_end_a_run_while_somebody_can_be_asked() {
     let mut story = Story::new(Rules { size: Some(2), quarantine_after: 1, ..rules() });
     story.join(0, &["a", "b", "c", "d"]);
-    // One good update; everybody else is rejected, one substitute after the other, before the deadline.
+    // One update is valid. Every other worker, including each substitute, is rejected before the deadline.
     let good = story.machine.cohort().keys().next().unwrap().clone();
     story.update(1, &good, 0);
     for now in 2..5 {
@@ -544,7 +545,7 @@ fn refusals_do_not_end_a_run_while_somebody_can_be_asked() {
     }
     story.at(10_000, Event::Timer(Token::Deadline { round: 0, attempt: 2 }));
     assert_eq!(story.machine.phase(), &Phase::Training);
-    // Whoever comes now is asked at once.
+    // A worker that joins now is assigned at once.
     assert_eq!(assigned(&story.join(10_001, &["e"])), ["e"]);
     assert_eq!(story.update(10_002, "e", 0), Decision::Accept);
     assert_eq!(story.commits()[0].1.len(), 2);
@@ -605,13 +606,13 @@ fn a_secret_draw_has_no_substitutes_and_closes_with_whatever_comes() {
     let opening = story.machine.opening().unwrap();
     assert_eq!((opening.round, &opening.cohort), (0, &cohort));
     assert!(opening.secret.is_some());
-    // One answers, the others never do, nobody stands in for them.
+    // Only one worker answers, and the others get no substitutes.
     let last = cohort.last().unwrap();
     assert_eq!(story.update(5, last, 0), Decision::Accept);
     let actions = story.at(10_000, Event::Timer(Token::Deadline { round: 0, attempt: 0 }));
     assert!(assigned(&actions).is_empty());
     assert_eq!(story.commits(), [(0, vec![last.clone()])]);
-    // The seed of training has no part in it: the coins of the next round are others.
+    // The secret does not depend on the training seed, and the next round has a new one.
     story.at(10_001, Event::Committed { round: 0, digest: DIGEST });
     assert_ne!(story.machine.opening().unwrap().secret, opening.secret);
 }
@@ -685,7 +686,7 @@ fn a_spent_budget_ends_the_run_with_its_model() {
     for worker in ["a", "b", "c"] {
         story.update(1, worker, 0);
     }
-    // The disk has the round, and there is no room for the next.
+    // The round is committed, and the budget does not allow another.
     story.at(2, Event::Spent { round: 1, reason: "ε".into() });
     story.at(2, Event::Committed { round: 0, digest: DIGEST });
     assert!(
@@ -693,7 +694,7 @@ fn a_spent_budget_ends_the_run_with_its_model() {
         "{:?}",
         story.log
     );
-    // Refused at the commit itself: nothing of the round is released.
+    // The budget check fails during the commit, so nothing from the round is released.
     let mut story = Story::new(drawn(1.0));
     story.join(0, &["a", "b", "c"]);
     for worker in ["a", "b", "c"] {

@@ -1,4 +1,4 @@
-//! Secure rounds in virtual time, with workers that mask, vote and give shares as real ones do.
+//! Tests of secure rounds in virtual time, with workers that mask, vote and reveal shares like real ones.
 
 use crate::machine::{tests::rules, *};
 use crate::run::masked::tests::{circle, participant, secret};
@@ -14,11 +14,11 @@ const NAMES: [&str; 4] = ["w0", "w1", "w2", "w3"];
 struct Story {
     machine: Machine,
     workers: BTreeMap<String, Participant>,
-    /// What is sealed behind each update of the open round, by index.
+    /// The encrypted shares attached to each update of the open round, by member index.
     sealed: BTreeMap<usize, Vec<u8>>,
-    /// Workers that do not answer when they are asked to help.
+    /// Workers that ignore unmasking requests.
     silent: Vec<&'static str>,
-    /// Number of sets that leave somebody without neighbours.
+    /// The number of sets to reject for leaving a member with too few neighbours.
     gaps: usize,
     log: Vec<Action>,
 }
@@ -60,7 +60,7 @@ impl Story {
         }
     }
 
-    /// Lets workers upload for the open round.
+    /// Uploads these workers' updates for the open round.
     fn upload(&mut self, names: &[&str]) {
         let circle = circle(self.machine.round(), 4);
         for name in names {
@@ -75,7 +75,7 @@ impl Story {
         }
     }
 
-    /// Lets a worker upload, if its update is wanted.
+    /// Uploads a worker's update if the machine would accept it.
     fn offer(&mut self, name: &str) {
         let is_training = *self.machine.phase() == Phase::Training;
         if is_training && self.machine.offer(name, self.machine.round()) == Decision::Accept {
@@ -83,7 +83,7 @@ impl Story {
         }
     }
 
-    /// Everybody is back and does its part.
+    /// Ends all disturbances: every worker reconnects and answers.
     fn calm(&mut self) {
         self.silent.clear();
         if self.machine.is_paused() {
@@ -95,7 +95,7 @@ impl Story {
         }
     }
 
-    /// The set of the round, as the driver has it on its disk.
+    /// Gives the machine the round's set, as the driver would after persisting it.
     fn lend(&mut self) {
         let circle = circle(self.machine.round(), 4);
         let counted: Vec<String> = self.sealed.keys().map(|index| circle.name(*index).to_owned()).collect();
@@ -145,7 +145,7 @@ impl Story {
             return None;
         }
         let helper = self.workers.get_mut(worker)?;
-        // Told before, for those that were away.
+        // Send the masking group first, in case the helper was disconnected.
         helper.handle(News::Members(Box::new(circle.clone())));
         let answer = match helper.handle(news).pop()? {
             Deed::Vote { signature, .. } => Answer::Vote(signature),
@@ -155,7 +155,7 @@ impl Story {
         Some(Event::Answered { worker: worker.clone(), round, answer })
     }
 
-    /// Workers that each committed round has counted.
+    /// Returns the workers whose updates each committed round included.
     fn commits(&self) -> Vec<Vec<&str>> {
         let counted = self.log.iter().filter_map(|action| match action {
             Action::Commit { counted, .. } => Some(counted.iter().map(|c| c.worker.as_str()).collect()),
@@ -428,7 +428,7 @@ fn a_worker_that_masks_differently_is_out_until_it_connects_anew() {
     assert_eq!(story.commits(), vec![others.to_vec(); 3]);
 }
 
-/// What a coordinator remembers of a run when it is killed.
+/// Restarts the machine from the state that the coordinator would have persisted.
 fn restart(before: Story) -> Story {
     let machine = &before.machine;
     let restored = Restored {
@@ -450,7 +450,7 @@ fn restart(before: Story) -> Story {
     story
 }
 
-/// One step of a story that a seed tells.
+/// Applies one random step, chosen by `dice`.
 fn disturb(mut story: Story, dice: u64) -> Story {
     let name = NAMES[(dice >> 8) as usize % 4];
     let worker = name.to_owned();
@@ -480,7 +480,7 @@ fn disturb(mut story: Story, dice: u64) -> Story {
 
 #[test]
 fn whatever_happens_no_worker_is_asked_for_a_second_set() {
-    // Workers refuse that, and the driver of these stories panics when one refuses.
+    // Workers decline a second set, and the test driver panics when a worker declines.
     for seed in 0..40_u64 {
         let mut story = Story::new();
         let mut dice = algorithms::seed::mix(seed);
@@ -488,7 +488,7 @@ fn whatever_happens_no_worker_is_asked_for_a_second_set() {
             dice = algorithms::seed::mix(dice);
             story = disturb(story, dice);
         }
-        // Pauses and restarts may have undone each attempt so far.
+        // Pauses and restarts may have interrupted every attempt so far.
         let round = story.machine.round();
         story.calm();
         let goes_on = story.machine.round() > round || matches!(story.machine.phase(), Phase::Ended(_));

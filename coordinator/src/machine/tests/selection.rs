@@ -1,4 +1,4 @@
-//! The best round and early stopping, in virtual time.
+//! Tests of best-round selection and early stopping, in virtual time.
 
 use crate::machine::{
     tests::{DIGEST, assigned, rules},
@@ -6,7 +6,7 @@ use crate::machine::{
 };
 use algorithms::evaluation::{Criteria, Criterion, Patience, Scored};
 
-/// Stops after two evaluated rounds without a smaller loss.
+/// Returns settings that stop the run after two evaluated rounds without a lower loss.
 fn patient() -> Rules {
     let best = Criterion { metric: "loss".into(), goal: None };
     let criteria = Some(Criteria { best, stop: Some(Patience { after: 2, by: 0.0 }), every: 1 });

@@ -1,11 +1,11 @@
-//! The JSON form of a machine, which lies in the snapshots of interrupted asynchronous simulations.
+//! Tests of the machine's JSON format, which snapshots of interrupted asynchronous simulations contain.
 
 use crate::machine::*;
 use proto::digest::Digest;
 use serde_json::Value;
 
-/// A run in the middle of version 1, as released versions write it: "a" is in the buffer, "b" trains the
-/// newest version and "c" the one before, "d" is quarantined, and "e" is lost.
+/// A run in the middle of version 1, as released versions write it. "a" is in the buffer, "b" trains the
+/// newest version, "c" trains the previous one, "d" is quarantined, and "e" is disconnected.
 const SNAPSHOT: &str = r#"{
     "rules": {
         "seed": 1, "rounds": 9, "fraction": null, "size": null, "min_updates": 1, "min_workers": 2,
@@ -76,7 +76,7 @@ fn a_run_goes_on_from_a_snapshot() {
     assert_eq!(counted.iter().map(|update| update.worker.as_str()).collect::<Vec<_>>(), ["a", "c", "b"]);
 }
 
-/// A run with rounds has no tasks, and no worker reports when nothing is evaluated.
+/// The keys are present even though a synchronous run has no tasks and no evaluation is in progress.
 #[test]
 fn a_machine_writes_the_same_keys_in_every_run() {
     let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();

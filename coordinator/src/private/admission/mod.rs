@@ -1,46 +1,46 @@
-//! Whether a run fits a data set's budget, asked before its first round: on top of what the ledger holds,
-//! and of what the runs that are under way have still to release.
+//! Checks before its first round whether a run fits a dataset's privacy budget. The check includes what the
+//! ledger has recorded and what the active runs have yet to release.
 
 use super::PrivateAggregator;
 use privacy::{Event, Gate, GateError, Journal, Ledger, LedgerError};
 use std::{fmt, num::NonZeroU64};
 
-/// A run under way.
+/// An active private run on the same dataset.
 #[derive(Debug, Clone, Copy)]
 pub struct Active<'a> {
-    /// Id by which the ledger knows it.
+    /// The run's id in the ledger.
     pub run: &'a str,
-    /// Aggregator that keeps its promise.
+    /// The run's privacy mechanism.
     pub aggregator: &'a PrivateAggregator,
-    /// Rounds that it has in all.
+    /// The run's total number of rounds.
     pub rounds: u64,
 }
 
-/// Why a run is not admitted to a data set.
+/// The reason why a run is not admitted to a dataset.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum AdmissionError {
-    /// A release of another run does not fit into the ledger.
+    /// The remaining releases of another run cannot be recorded in the ledger.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
-    /// A budget has no room for all rounds.
+    /// The run's rounds would exceed a budget.
     #[error(transparent)]
     OverBudget(Box<OverBudget>),
 }
 
-/// A budget that a run would exceed, and who has used it up.
+/// A budget that a run would exceed, and how that budget is already used.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OverBudget {
-    /// Run under way whose budget it is; `None`: the refused run's own.
+    /// The active run whose budget would be exceeded. `None` means the submitted run's budget.
     pub owner: Option<String>,
-    /// Answer of the budget's gate.
+    /// The error from the budget check.
     pub error: GateError,
-    /// Rounds that would fit.
+    /// How many rounds would fit.
     pub room: Room,
-    /// Data set that the ledger belongs to.
+    /// The dataset that the ledger belongs to.
     pub dataset: String,
-    /// ε that the ledger holds.
+    /// The ε that the ledger has already recorded.
     pub spent: f64,
-    /// Runs under way, with the rounds that each has still to release.
+    /// The active runs, each with its number of remaining rounds.
     pub reserved: Vec<(String, NonZeroU64)>,
 }
 
@@ -68,14 +68,14 @@ impl fmt::Display for OverBudget {
     }
 }
 
-/// Rounds of a run that fit the budgets, where fewer than all do.
+/// How many rounds of a rejected run would fit the budgets.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Room {
-    /// All rounds are paid for at once, so that there is no smaller number to try.
+    /// The mechanism charges for all rounds in advance, so fewer rounds would not help.
     AllOrNone,
-    /// The largest number that fits.
+    /// The largest number of rounds that fits.
     Rounds(u64),
-    /// The number is not known, because a gate gives no answer.
+    /// The number is unknown, because a budget check failed.
     Unknown(GateError),
 }
 
@@ -91,18 +91,18 @@ impl fmt::Display for Room {
 }
 
 impl Active<'_> {
-    /// Rounds that are not paid for yet.
+    /// Returns the number of rounds that have not been charged yet.
     fn rest(self, journal: &Journal) -> Option<NonZeroU64> {
         NonZeroU64::new(self.rounds.saturating_sub(journal.rounds(self.run)))
     }
 }
 
 impl PrivateAggregator {
-    /// Whether a whole run fits on top of what the data set's ledger holds and of what others have still to
-    /// release, within its own budget and within theirs.
+    /// Checks that a whole run fits its own budget and those of the active runs, given the ledger and the
+    /// active runs' remaining rounds.
     ///
     /// # Errors
-    /// With the largest number of rounds that fits, and who holds the rest.
+    /// The error gives the largest number of rounds that fits, and the runs that have reserved the rest.
     pub fn admit(&self, journal: &Journal, rounds: u64, active: &[Active<'_>]) -> Result<(), AdmissionError> {
         let Some((event, each)) = self.whole(rounds) else { return Ok(()) };
         let mut ledger = journal.ledger().clone();
@@ -132,7 +132,7 @@ impl PrivateAggregator {
         })))
     }
 
-    /// The ε that a whole run adds to what a ledger holds; `None`: it cannot be told.
+    /// Returns the ε that a whole run would add to the ledger, or `None` if that cannot be computed.
     pub fn adds(&self, journal: &Journal, rounds: u64) -> Option<f64> {
         let (event, _) = self.whole(rounds)?;
         let epsilon = |ledger: &Ledger| match &self.plan().gate {
@@ -145,7 +145,7 @@ impl PrivateAggregator {
         Some(epsilon(&ledger) - before).filter(|epsilon| epsilon.is_finite())
     }
 
-    /// Cost of all rounds of a run together, and of one, unless all are paid for at once.
+    /// Returns the cost of the whole run, and the cost of one round unless all rounds are charged in advance.
     fn whole(&self, rounds: u64) -> Option<(Event, Option<&Event>)> {
         if let Some(before) = &self.plan().before {
             return Some((before.clone(), None));
@@ -156,14 +156,14 @@ impl PrivateAggregator {
     }
 }
 
-/// ε of a ledger at a gate's δ, as `starling privacy ledger show` computes it.
+/// Returns a ledger's ε at the budget's δ, as `starling privacy ledger show` computes it.
 fn shown_epsilon(journal: &Journal, gate: &Gate) -> f64 {
     privacy::accountants::report::epsilon(journal.ledger(), gate.budget.delta(), 1).epsilon
 }
 
 fn room<'a>(mut gates: impl Iterator<Item = &'a Gate>, ledger: &Ledger, each: Option<&Event>) -> Room {
     let Some(each) = each else { return Room::AllOrNone };
-    // A gate counts single applications, of which a round of DP-SGD has one for each step.
+    // The budget check counts applications of the mechanism, and a DP-SGD round has one per step.
     let most = gates.try_fold(u64::MAX, |most, gate| Ok(most.min(gate.rounds(ledger, each)? / each.count)));
     most.map_or_else(Room::Unknown, Room::Rounds)
 }

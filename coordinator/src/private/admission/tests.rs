@@ -1,4 +1,4 @@
-//! Answers to a submission: with an empty ledger, a used one, and beside others under way.
+//! Tests of admission with an empty ledger, a used ledger, and other active runs.
 
 use super::*;
 use proto::spec::RunSpec;
@@ -49,7 +49,7 @@ fn what_runs_under_way_have_still_to_release_is_reserved() {
     let aggregator = aggregator("epsilon=2.0");
     let mut journal = empty(&aggregator);
     let active = [Active { run: "a-1", aggregator: &aggregator, rounds: 7 }];
-    // Before its first round and after some, the same is spoken for.
+    // The spent and reserved rounds add up to the same total before and after some rounds are charged.
     for paid in [0, 3] {
         pay(&mut journal, "a-1", &aggregator, 1..=paid);
         let error = aggregator.admit(&journal, 10, &active).unwrap_err().to_string();
@@ -57,7 +57,7 @@ fn what_runs_under_way_have_still_to_release_is_reserved() {
         assert!(error.contains("at most 3 rounds fit") && error.contains(&rest), "{paid}: {error}");
         aggregator.admit(&journal, 3, &active).unwrap();
     }
-    // One that has ended holds nothing but what it released.
+    // An ended run reserves nothing beyond what it has released.
     aggregator.admit(&journal, 7, &[]).unwrap();
     assert!(aggregator.admit(&journal, 8, &[]).is_err());
     pay(&mut journal, "a-1", &aggregator, 4..=7);
@@ -79,7 +79,7 @@ fn a_run_may_not_take_what_another_was_promised() {
         assert!(error.contains("not even one round fits"), "{error}");
         aggregator.admit(&journal, 10, &[]).unwrap();
     }
-    // A run that watches no budget still counts for those that do.
+    // A run without a budget still counts against the budgets of other runs.
     let active = [Active { run: "open-1", aggregator: &open, rounds: 10 }];
     assert!(strict.admit(&journal, 10, &active).unwrap_err().to_string().contains("`open-1` (10 rounds)"));
 }

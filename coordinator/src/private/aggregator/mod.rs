@@ -1,4 +1,5 @@
-//! The sum of a private run: what is checked in an update, how much noise a sum gets, what a release costs.
+//! The privacy mechanism of a run: validates and sums clipped updates, adds noise, and states the cost of
+//! each release.
 
 use super::{RandomnessError, Secret};
 use crate::machine::Refusal;
@@ -26,14 +27,14 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
-/// The vector of a release that carries the count of clients within the norm.
+/// The noise stream for the number of clients within the clipping norm.
 const COUNT: u32 = 1;
-/// The vector of a release that carries the number of participants, with noise of its own that is paid for.
+/// The noise stream for the number of participants. This noise is separately charged to the budget.
 const PARTICIPANTS: u32 = 2;
-/// The vector of a release that carries the training loss, with noise of its own that is paid for.
+/// The noise stream for the training loss. This noise is separately charged to the budget.
 const LOSS: u32 = 3;
 
-/// Checks, sums and releases the updates of a private run, by the numbers of its promise.
+/// Validates, sums and releases the updates of a private run, according to its `[privacy]` section.
 #[derive(Debug, Clone)]
 pub struct PrivateAggregator {
     spec: PrivacySpec,
@@ -44,100 +45,101 @@ pub struct PrivateAggregator {
     expected: f64,
     population: usize,
     steps: u32,
-    /// Noise that is correlated over rounds, once it was needed: its table takes longer than many a round.
+    /// The correlated-noise generator. It is built on first use, because its table takes longer than many
+    /// rounds do.
     correlated: Arc<OnceLock<CorrelatedNoise>>,
     /// States of the correlated noise before and after the last round, by shard.
     states: Arc<Mutex<BTreeMap<u32, [State; 2]>>>,
 }
 
-/// Norm and noise of a private run that change from round to round, durable with the run.
+/// The state of a private run's clipping norm and noise, persisted with the run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PrivacyState {
-    /// Norm to which updates of the next or the open round are shortened.
+    /// The clipping norm of the open or next round.
     pub norm: ClipNorm,
-    /// Rule by which the norm moves, if it does.
+    /// The state of adaptive clipping, if the run uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adaptive: Option<AdaptiveClip>,
-    /// Secret from which noise that is correlated over rounds is made, if the run has such noise.
+    /// The seed of the correlated noise, if the run uses DP-FTRL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream: Option<Secret>,
-    /// Version of the sampler that the stream of noise began with.
+    /// The version of the noise sampler with which the run started.
     #[serde(default = "first_version")]
     pub noise_version: u32,
 }
 
-/// Version of the noise in records that name none.
+/// Returns the noise version of records that do not specify one.
 fn first_version() -> u32 {
     1
 }
 
-/// Why a private run has no state, no sum or no release.
+/// An error from starting a private run, or from summing or releasing its updates.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum AggregationError {
-    /// No secret could be drawn.
+    /// A secret could not be generated.
     #[error(transparent)]
     Randomness(#[from] RandomnessError),
-    /// A number of the grid or of the noise is out of bounds.
+    /// A parameter of the grid or the noise is out of range.
     #[error(transparent)]
     Parameter(#[from] ParameterError),
-    /// The noise is wider than the sampler can draw.
+    /// The noise variance exceeds what the sampler supports.
     #[error(transparent)]
     Variance(#[from] VarianceError),
-    /// The strategy of noise that is correlated over rounds has none for this round.
+    /// The correlated-noise strategy does not cover this round.
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The noise was begun by another version of the sampler.
+    /// The run was started with a different version of the noise sampler.
     #[error(
         "this run's noise was begun by another version of the program, and this one cannot make it again: finish \
          the run with that version, or submit it anew"
     )]
     NoiseVersion,
-    /// The sum is one to which the coordinator adds the noise.
+    /// The run uses central noise, so its updates have no noise shares.
     #[error("these updates carry no noise shares")]
     NoShares,
-    /// The noise of the shares is less than was paid for.
+    /// Too few noise shares arrived to provide the noise that the accounting assumes.
     #[error(
         "{count} noise shares arrived, at least {least} (`privacy.least_shares`) make a sum private: it is not \
          released"
     )]
     FewShares {
-        /// Updates in the sum.
+        /// The number of updates in the sum.
         count: u64,
-        /// Updates whose shares add up to the noise.
+        /// The minimum number of updates whose shares provide enough noise.
         least: u64,
     },
-    /// The masks are still on it, or somebody has sent what is no update.
+    /// The sum is still masked, or a worker sent an invalid update.
     #[error("the sum of the updates is impossible: {0}")]
     Impossible(#[from] Impossible),
-    /// The sum may have left the ring.
+    /// The sum may have overflowed the ring.
     #[error("{count} updates, the ring was planned for {most}: state the true `cohort.population`")]
     ManyShares {
-        /// Updates in the sum.
+        /// The number of updates in the sum.
         count: u64,
-        /// Updates that the ring has room for.
+        /// The largest number of updates that the ring can hold.
         most: u64,
     },
 }
 
-/// A sum of clipped updates, in quanta of the round's grid.
+/// A sum of clipped updates, as integer multiples of the round's grid step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sum {
     grid: Grid,
     quanta: Vec<i64>,
-    /// Twice the centred count of updates that were not shortened.
+    /// Twice the centred count of updates that were not clipped.
     within: i64,
     count: usize,
     tally: Tally,
-    /// Ring in which noise shares are added up, if clients add the noise.
+    /// The ring in which noise shares are summed, if clients add the noise.
     shares: Option<Shares>,
 }
 
 impl Sum {
-    /// Adds an update, whose vectors lie end to end, once it was found to be on the grid and within the
-    /// bound, in integers.
+    /// Adds an update, given as concatenated vectors. Checks in integer arithmetic that it is on the grid and
+    /// within the clipping norm.
     ///
     /// # Errors
-    /// If it is not; then nothing was added.
+    /// Fails if the check fails. The sum is then unchanged.
     pub fn add(&mut self, values: &[f32]) -> Result<(), Refusal> {
         if let Some(shares) = &self.shares {
             add_share(shares, &mut self.quanta, values)?;
@@ -150,7 +152,7 @@ impl Sum {
             OffGrid::TooLong { .. } => Refusal::new(RejectReason::Norm, error.to_string()),
         };
         self.grid.add(&mut self.quanta, values).map_err(refuse)?;
-        // Whoever is shortened comes out just below the bound: no bit of its own is needed.
+        // A clipped update has a norm just below the bound, so workers need not send a separate flag.
         let squares: f64 = values.iter().map(|x| f64::from(*x) * f64::from(*x)).sum();
         let within = squares.sqrt() < self.grid.norm() * (1.0 - 1.0 / 1_024.0);
         self.within += AdaptiveClip::bit(within);
@@ -158,22 +160,23 @@ impl Sum {
         Ok(())
     }
 
-    /// Updates in it. Not to be told to anybody: it is not paid for.
+    /// Returns the number of updates in the sum. Never reveal it: it is not covered by the privacy
+    /// accounting.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// The sum, in quanta.
+    /// Returns the sum in units of the grid step.
     pub fn quanta(&self) -> &[i64] {
         &self.quanta
     }
 }
 
 impl PrivateAggregator {
-    /// The aggregator of a run with a model of `length` scalars; `None` for a run without a promise.
+    /// Creates the mechanism for a model with `length` parameters. Returns `None` if the run is not private.
     ///
     /// # Errors
-    /// If no noise keeps the promise, or no theorem covers it.
+    /// Fails if no noise level meets the privacy guarantee, or no theorem covers the configuration.
     pub fn of(spec: &RunSpec, algorithm: &dyn Algorithm, length: usize) -> Result<Option<Self>, SpecError> {
         let Some(privacy) = &spec.privacy else { return Ok(None) };
         let shapes = algorithm.upload(length);
@@ -193,49 +196,50 @@ impl PrivateAggregator {
         }))
     }
 
-    /// A copy as a restart leaves it: nothing is in memory of noise that is correlated over rounds.
+    /// Returns a copy without the in-memory state of the correlated noise, as after a restart.
     #[must_use]
     pub fn restarted(&self) -> Self {
         Self { states: Arc::default(), ..self.clone() }
     }
 
-    /// The `[privacy]` section of the run file.
+    /// Returns the `[privacy]` section of the run file.
     pub fn spec(&self) -> &PrivacySpec {
         &self.spec
     }
 
-    /// Noise, cost and budget that follow from the section.
+    /// Returns the noise level, cost and budget derived from the `[privacy]` section.
     pub fn plan(&self) -> &NoisePlan {
         &self.plan
     }
 
-    /// Whether noise is added to the sum, and not by the workers.
+    /// Returns whether the sum is released with noise, as opposed to a local mechanism on each worker.
     pub fn adds_noise(&self) -> bool {
         !self.spec.mechanism().is_local()
     }
 
-    /// Whether the noise comes with the updates.
+    /// Returns whether the noise is distributed, so that each update carries a noise share.
     pub fn has_shares(&self) -> bool {
         self.plan.shares.is_some()
     }
 
-    /// Whether nobody may learn who took part, or how many.
+    /// Returns whether the identities and the number of participants must stay secret.
     pub fn hides_cohort(&self) -> bool {
         if !self.adds_noise() {
-            // Records are drawn on the workers, which say themselves what they send.
+            // A local mechanism samples records on the worker, so its guarantee does not depend on a hidden
+            // cohort.
             return false;
         }
         let drawn = self.spec.sampling() != privacy::Sampling::Everyone;
         drawn || self.spec.adjacency() == Adjacency::AddRemove
     }
 
-    /// Facts that a rule may know of a round: none would tell who took part.
+    /// Returns round metadata for the algorithm that does not depend on who took part.
     pub fn round_facts(&self) -> RoundFacts {
         let included = (self.expected.round() as usize).max(1);
         RoundFacts { included, population: self.population, population_before: self.population }
     }
 
-    /// ε of what a ledger holds, as it is shown and watched.
+    /// Returns the ledger's ε, as it is displayed and checked against the budget.
     pub fn epsilon(&self, journal: &Journal) -> f64 {
         match &self.plan.gate {
             Some(gate) => gate.epsilon(journal.ledger()).epsilon,
@@ -243,25 +247,26 @@ impl PrivateAggregator {
         }
     }
 
-    /// Cost of a round, counted from 1; round 0 stands for all that is paid before the first. `None`: it is free.
+    /// Returns the privacy cost of a round, or `None` if it is free. Rounds count from 1, and round 0 is the
+    /// cost charged in advance.
     pub fn cost(&self, round: u64) -> Option<&Event> {
         if round == 0 { self.plan.before.as_ref() } else { self.plan.each_round.as_ref() }
     }
 
-    /// Norm and noise that a run starts with.
+    /// Returns the initial privacy state of a run.
     ///
     /// # Errors
-    /// If the operating system gives no randomness.
+    /// Fails if the operating system provides no randomness.
     pub fn start(&self) -> Result<PrivacyState, AggregationError> {
         let adaptive = self.spec.adaptive_clip(self.facts)?;
         let stream = self.plan.strategy.as_ref().map(|_| Secret::draw()).transpose()?;
         Ok(PrivacyState { norm: self.spec.clip_norm(), adaptive, stream, noise_version: sampler::STREAM })
     }
 
-    /// An empty sum for a round.
+    /// Returns an empty sum for a round.
     ///
     /// # Errors
-    /// If no grid suits the norm.
+    /// Fails if no grid suits the clipping norm.
     pub fn sum(&self, state: &PrivacyState) -> Result<Sum, AggregationError> {
         let grid = Grid::new(state.norm, self.facts.parameters)?;
         let shares = self.plan.shares;
@@ -270,11 +275,12 @@ impl PrivateAggregator {
         Ok(Sum { grid, quanta: vec![0; length], within: 0, count: 0, tally: Tally::default(), shares })
     }
 
-    /// The sum of `count` updates from that of their integers: the same as if each had been [added](Sum::add). Each was
-    /// checked before it was masked, so that what is left to check is whether so many updates can have that sum.
+    /// Builds the sum of `count` updates from their unmasked integer sum, as if each had been
+    /// [added](Sum::add). Each update was checked before masking, so this only checks that `count` valid
+    /// updates can have this sum.
     ///
     /// # Errors
-    /// If no updates can have it.
+    /// Fails if they cannot.
     pub fn masked_sum(
         &self,
         state: &PrivacyState,
@@ -286,7 +292,7 @@ impl PrivateAggregator {
             shares.reduce(&mut integers, count)?;
         } else {
             let norm = integers.iter().map(|x| (*x as f64).powi(2)).sum::<f64>().sqrt();
-            // A float's error is far below a quantum here.
+            // The floating-point error here is far below one grid step.
             let most = empty.grid.sensitivity().get() as f64 * count as f64 + 1.0;
             if norm > most {
                 return Err(Impossible::TooLong { norm, most }.into());
@@ -295,18 +301,18 @@ impl PrivateAggregator {
         Ok(Sum { quanta: integers, count, ..empty })
     }
 
-    /// Counts the training loss of an update that was added to a sum, if that is paid for.
+    /// Records the training loss of an update in the sum, if the run releases noisy metrics.
     pub fn count(&self, sum: &mut Sum, loss: Option<f64>) {
         if let Some(metrics) = self.spec.metrics() {
             metrics.count(&mut sum.tally, loss);
         }
     }
 
-    /// Closes a round: adds the noise, moves the norm, and gives the means of the folds. A function of its
-    /// arguments: a retry gives the same bits.
+    /// Adds the noise, adapts the clipping norm and returns the means. The result depends only on the
+    /// arguments, so a retry gives the same bits.
     ///
     /// # Errors
-    /// If the noise is out of the sampler's bounds.
+    /// Fails if the noise is outside the sampler's range.
     pub fn release(
         &self,
         state: &mut PrivacyState,
@@ -319,10 +325,10 @@ impl PrivateAggregator {
         Ok(self.means(&sum, lr))
     }
 
-    /// The part of [`Self::release`] that is not a function of the noised sum.
+    /// Adds the noise and adapts the clipping norm. The rest of [`Self::release`] is post-processing.
     ///
     /// # Errors
-    /// If the noise is out of the sampler's bounds.
+    /// Fails if the noise is outside the sampler's range.
     pub fn add_noise(
         &self,
         state: &mut PrivacyState,
@@ -354,11 +360,11 @@ impl PrivateAggregator {
         Ok(())
     }
 
-    /// Closes a round of noise shares: the means of the folds, of the learning rate `lr`. A function of its
-    /// arguments.
+    /// Returns the means of a sum that already contains noise shares, for a round with learning rate `lr`.
+    /// The result depends only on the arguments.
     ///
     /// # Errors
-    /// If there are fewer updates than pay for the noise, or more than the ring holds.
+    /// Fails if there are too few shares for the required noise, or more than the ring can hold.
     pub fn release_shares(
         &self,
         sum: &Sum,
@@ -378,11 +384,11 @@ impl PrivateAggregator {
         Ok(self.fold(&shares.decode(&sum.quanta, rotation), 1.0, lr, |x| f64::from(*x)))
     }
 
-    /// Metrics of a round with noise, if the run pays for them. A function of its arguments, as
-    /// [`Self::release`] is.
+    /// Returns the round's noisy metrics, if the run releases them. Like [`Self::release`], this is
+    /// deterministic.
     ///
     /// # Errors
-    /// If the noise is out of the sampler's bounds.
+    /// Fails if the noise is outside the sampler's range.
     pub fn release_metrics(
         &self,
         sum: &Sum,
@@ -397,12 +403,12 @@ impl PrivateAggregator {
         Ok(Some(metrics.release(sum.tally, &sampler, streams)))
     }
 
-    /// The means of the folds, from a sum with noise.
+    /// Converts a noisy sum to the means that the algorithm needs.
     pub fn means(&self, sum: &Sum, lr: f32) -> Vectors {
         self.fold(&sum.quanta, sum.grid.quantum(), lr, |quanta| *quanta as f64)
     }
 
-    /// The means of the folds from all vectors of the sum, end to end, in units of `unit`.
+    /// Computes the means from the concatenated vectors of a sum, whose elements are multiples of `unit`.
     fn fold<T: Sync>(&self, sum: &[T], unit: f64, lr: f32, value: impl Fn(&T) -> f64 + Sync) -> Vectors {
         let mut means = Vectors::new();
         for fold in &self.folds {
@@ -418,11 +424,11 @@ impl PrivateAggregator {
         means
     }
 
-    /// Noise of DP-FTRL. Its state is a function of the run's secret and the round: what is in memory is
-    /// made again from the first round after a restart, so that nothing can be lost of it.
+    /// Adds DP-FTRL noise. Its state depends only on the run's secret and the round, so after a restart it is
+    /// recomputed from the first round and nothing needs to be stored.
     fn correlated(&self, sum: &mut Sum, round: u64, key: &Key) -> Result<(), AggregationError> {
         let Some(strategy) = &self.plan.strategy else { return Ok(()) };
-        // The norm of such a run stays, and with it the grid.
+        // A DP-FTRL run has a fixed clipping norm, and therefore a fixed grid.
         let noise = if let Some(noise) = self.correlated.get() {
             noise
         } else {
@@ -457,7 +463,7 @@ impl PrivateAggregator {
     }
 }
 
-/// A sampler's table takes longer to make than many a round takes; the last few are kept.
+/// Returns a sampler from a small cache, because building its table takes longer than many rounds do.
 fn known_sampler(kind: Kind, variance: NonZeroU64) -> Result<Arc<Sampler>, VarianceError> {
     static KNOWN: Mutex<VecDeque<Arc<Sampler>>> = Mutex::new(VecDeque::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -471,7 +477,7 @@ fn known_sampler(kind: Kind, variance: NonZeroU64) -> Result<Arc<Sampler>, Varia
     Ok(made)
 }
 
-/// Adds an update with its noise share, as integers of a ring.
+/// Adds an update that includes its noise share, as ring integers.
 fn add_share(shares: &Shares, sum: &mut [i64], values: &[f32]) -> Result<(), Refusal> {
     shares.add(sum, values).map_err(|error| {
         let reason = match error {

@@ -1,4 +1,4 @@
-//! Updates that the sum of a private run takes in or refuses, and the noise that it gets.
+//! Tests of which updates a private sum accepts, and of the noise that it gets.
 
 use super::*;
 
@@ -51,7 +51,7 @@ fn a_retry_has_the_same_noise_and_another_sum_has_its_own() {
     let mut other = sum.clone();
     other.add(&[0.0, 0.0, 0.25, 0.0]).unwrap();
     let second = release(&other, &secret);
-    // Had both the same noise, the first two elements would be equal.
+    // With the same noise, the first two elements would be equal.
     assert!(second.iter().zip(&first).take(2).all(|(a, b)| a != b), "{first:?} {second:?}");
 }
 
@@ -88,7 +88,7 @@ fn dp_ftrl_goes_on_after_a_restart_as_it_would_have() {
                 .clone()
         };
         let straight: Vec<_> = (0..6).map(|round| release(&first, round)).collect();
-        // A retry, and a restart in the middle: nothing in memory.
+        // Both a retry and a restart in the middle of the run must give the same noise.
         assert_eq!(release(&first, 5), straight[5], "{strategy}");
         let restarted = aggregator(&text);
         assert_eq!(release(&restarted, 4), straight[4], "{strategy}");
@@ -192,7 +192,7 @@ fn a_sum_of_too_few_shares_is_not_released_and_one_of_enough_is_the_same_in_any_
     assert_eq!(sum.add(&[0.5; LENGTH]).unwrap_err().reason, RejectReason::Range);
     assert_eq!(sum.add(&[-524_288.0; LENGTH]).unwrap_err().reason, RejectReason::Norm);
     assert_eq!(sum, before);
-    // Updates without shares have no such release.
+    // A sum without noise shares cannot be released this way.
     let central = self::aggregator(DRAWN);
     assert!(central.release_shares(&central.sum(&central.start().unwrap()).unwrap(), 0.1, rotation).is_err());
 }

@@ -1,4 +1,4 @@
-//! Tests of mode selection, and of each mode's aggregate against values computed by hand.
+//! Tests of mode selection, and of each mode's aggregate against known values.
 
 use super::*;
 use crate::{
