@@ -1,11 +1,15 @@
 #!/usr/bin/env bash
-# Deliberate defects in the source of the machines, each with the invariant that finds it. A temporary
-# copy of HEAD is changed by one substitution at a time and must then fail. (Defects at the seams of
-# the drivers need no patch: `cargo run -p starling-tests --example mutations`.)
+# Mutation tests: plants one defect at a time in a temporary copy of HEAD, and checks that the expected invariant or
+# test catches it. Defects between a state machine and its driver need no source patch; run those with
+# `cargo run -p starling-tests --example mutations`.
 #
-# ONLY="silence|disk" runs those whose names match; SEEDS is how many each gets (1500). FIT=1 only looks whether all
-# substitutions fit the source.
-# Ends with code 1 if a defect survives, and with 2 if a substitution no longer fits the source.
+# Environment variables:
+#   ONLY="silence|disk"    run only the mutants whose names match this regular expression
+#   SEEDS=1500             number of fault schedules per mutant
+#   FIT=1                  only check that every substitution still applies, without building
+#   MUTATIONS_TARGET_DIR   build directory (default: target/mutations)
+#
+# Exits with 1 if a mutant survives, and with 2 if a substitution no longer applies or does not compile.
 set -euo pipefail
 
 root=$(git -C "$(dirname "$0")" rev-parse --show-toplevel)
@@ -16,14 +20,15 @@ trap 'git -C "$root" worktree remove --force "$copy"' EXIT
 cd "$copy"
 survived=0
 
-# The whole workspace each time: a part of it would be built with other features of its dependencies.
+# Always build the whole workspace. A subset would enable different dependency features and force a rebuild.
 soak() { timeout 900 "$CARGO_TARGET_DIR/debug/examples/soak" --seeds "${SEEDS:-1500}"; }
 tests() { cargo test --quiet --workspace --lib "$1"; }
 processes() { cargo test --quiet --workspace --test "$1" "$2"; }
-# A coordinator that lies to the workers of secure rounds.
+# Runs secure rounds against a malicious coordinator.
 liar() { processes schedules a_lying_coordinator; }
 
-# mutant NAME FILES PERL-SUBSTITUTION EXPECTED [COMMAND...]: EXPECTED must be in the failing output.
+# mutant NAME FILES PERL-SUBSTITUTION EXPECTED [COMMAND...]
+# Applies the substitution and runs COMMAND (default: soak), which must fail with output that matches EXPECTED.
 mutant() {
     local name=$1 file=$2 change=$3 expected=$4 output files
     read -ra files <<<"$file"
@@ -31,7 +36,7 @@ mutant() {
     [[ $name =~ ${ONLY:-} ]] || return 0
     perl -0pi -e "$change" "${files[@]}"
     if git diff --quiet; then
-        echo "$name: the substitution does not fit $file any more" >&2
+        echo "$name: the substitution no longer applies to $file" >&2
         exit 2
     fi
     if [[ -n ${FIT:-} ]]; then
@@ -64,7 +69,7 @@ mutant "an old deadline closes a round that was opened again" $machine/mod.rs \
 mutant "a worker is asked again after its update was folded" $machine/lifecycle.rs \
     's/Some\(Member::Counted\(_\) \| Member::Declined/Some(Member::Counted(_)) => self.attempts().assign(worker, out),\n Some(Member::Declined/' \
     'invariant: "balance"'
-mutant "everybody is told that it was counted" $machine/lifecycle.rs \
+mutant "everybody is told that it was counted" $machine/after_commit.rs \
     's/let included = matches!\(member, Member::Counted\(_\)\);/let included = true;/' \
     'invariant: "(confirmed|balance|nothing is lost)"'
 mutant "substitutes are asked before the disk knows them" $machine/attempts.rs \
@@ -114,7 +119,8 @@ mutant "a database is trusted after a failed sync" coordinator/src/store/handle.
     's/= renewed\(&self.file\)/= open_checked(|| Database::builder().open(\&self.file))/' \
     'the database is another file' processes all store::after_a_failed_sync
 
-# Rules by which workers keep their updates from a coordinator, each with the trick that it forbids.
+# The checks with which workers hide their updates from the coordinator. Each mutant disables one check, and the
+# attack that it prevents must then succeed.
 mutant "secure: a vote binds nobody" crates/masks/src/participant.rs \
     's/self.record.voted.is_some_and\(\|voted\| voted.excludes\(&commitment\)\)/false/' 'under again, .*"hidden"' liar
 mutant "secure: two circles in one round" crates/masks/src/participant.rs \
@@ -166,7 +172,8 @@ mutant "secure: other members under known names" crates/masks/src/participant.rs
 mutant "secure: mask keys that nobody signed" crates/masks/src/circle.rs 's/if !member.is_sound\(run\)/if false/' \
     'under forged, .*"hidden"' liar
 
-# Leaks at a site with a budget. Each must make two tables that differ in one cell give different messages.
+# Data leaks at a site with a privacy budget. With each leak, two tables that differ in one cell must cause the worker
+# to send different messages.
 two_tables() { tests one_cell_changes_nothing; }
 differs='left == right. failed: row'
 admission=worker/src/admission/mod.rs
@@ -192,7 +199,7 @@ mutant "leak: a record without a finite gradient fails the job" crates/training/
     's/for one in group.chunks\(1\)/if !group.is_empty() { return Err(failed("not finite")); } $&/' "$differs" two_tables
 mutant "leak: diverged training fails the job" crates/training/src/private/mod.rs \
     's/matches!\(self, Self::Noised\(..\) \| /matches!(self, /' "$differs" two_tables
-# These two do not depend on a single cell, or only through timing.
+# These two leaks have separate tests, because they depend on a single cell only through timing, or not at all.
 mutant "leak: the text of a failure" $jobs/gateway.rs 's/if self.config.hides_failures\(\)/if false/' \
     'the_same_sentence' tests every_failure_leaves
 mutant "leak: step counts in progress reports" $jobs/mod.rs 's/ \|\| spec.privacy.is_some\(\);/;/' \

@@ -55,8 +55,8 @@ pub enum PageError {
     NoCertificate,
     /// The dashboard would be readable from other machines without authentication.
     #[error(
-        "page.listen: {listen} can be reached from other machines, and whoever reaches it could read all that the \
-         page tells. Set `page.tls = true`, listen on 127.0.0.1, or accept that with `page.insecure = true` on a \
+        "page.listen: {listen} can be reached from other machines, and anyone who reaches it could read the \
+         whole dashboard. Set `page.tls = true`, listen on 127.0.0.1, or accept that with `page.insecure = true` on a \
          network that you trust"
     )]
     Exposed {

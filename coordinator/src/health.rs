@@ -111,7 +111,10 @@ mod tests {
     fn it_serves_once_all_that_it_waits_for_works() {
         let health = Health::new();
         health.waits_for(Component::Upstream, "not joined");
-        assert_eq!(health.told(), (false, vec!["the way to the coordinator failed: not joined".to_owned()]));
+        assert_eq!(
+            health.told(),
+            (false, vec!["the connection to the coordinator failed: not joined".to_owned()])
+        );
         health.works(Component::Upstream);
         assert!(*health.watch().borrow());
     }

@@ -108,7 +108,7 @@ pub trait ModelHost: Send + Sync + 'static {
 /// Returns the failure reason for a run whose custom server step has no configured process.
 pub(crate) fn missing_server_step(rule: &str) -> String {
     format!(
-        "no formula says the server step of `{rule}`; its process is named by `[rules.{rule}]` in the coordinator's \
+        "the server step of `{rule}` runs in an external process; add `[rules.{rule}]` to the coordinator's \
          configuration"
     )
 }

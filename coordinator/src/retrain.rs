@@ -21,20 +21,20 @@ const NAME_MAX: usize = 48;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RetrainError {
     /// The worker never contributed to the run.
-    #[error("`{worker}` was never counted in run `{run}`{known}; there is nothing to train again")]
+    #[error("`{worker}` never contributed to run `{run}`{known}; there is nothing to retrain")]
     NeverCounted { run: String, worker: String, known: String },
     /// The run has already been replaced by a retrained one.
-    #[error("run `{run}` was trained again as run `{by}`, which has taken its place; name that one")]
+    #[error("run `{run}` was retrained and replaced by run `{by}`; use that run instead")]
     Replaced { run: String, by: String },
     /// Another run is already retraining this one.
     #[error(
-        "run `{run}` is trained again without `{worker}` already, as run `{by}`; `starling run watch {by}` shows it"
+        "run `{run}` is already being retrained without `{worker}`, as run `{by}`; `starling run watch {by}` shows it"
     )]
     UnderWay { run: String, worker: String, by: String },
     /// The run is itself an unfinished retraining of another run.
     #[error(
-        "run `{run}` takes the place of run `{of}` and is not done; wait for its end (`starling run watch {run}`), or \
-         cancel it and name `{of}`"
+        "run `{run}` is an unfinished retraining of run `{of}`; wait for it to end (`starling run watch \
+         {run}`), or cancel it and use `{of}`"
     )]
     NotDone { run: String, of: String },
     /// Too few workers would remain.
@@ -45,8 +45,8 @@ pub(crate) enum RetrainError {
     TooFew { run: String, worker: String, needed: usize, left: usize },
     /// The worker contributed to the model from which the run started.
     #[error(
-        "run `{run}` began with the model of run `{origin}`, which has counted `{worker}`; train that one again first, \
-         then begin this one anew with its model: `starling run submit FILE --from RUN`"
+        "run `{run}` started from the model of run `{origin}`, to which `{worker}` contributed; retrain that \
+         run first, then submit this one again from the new model: `starling run submit FILE --from RUN`"
     )]
     Inherited { run: String, worker: String, origin: String },
     /// The run has no model yet.
@@ -55,18 +55,20 @@ pub(crate) enum RetrainError {
     /// The run uses secure aggregation, and the difference between the two runs would reveal the worker's
     /// updates.
     #[error(
-        "run `{run}` hides single updates, and trained again without `{worker}` it would show those of `{worker}`; submit \
+        "run `{run}` uses secure aggregation, and retraining it without `{worker}` would reveal that worker's \
+         updates; submit \
          the run file as a new run with another `seed` instead"
     )]
     Hidden { run: String, worker: String },
     /// The private run is still active and spending its budget.
     #[error(
-        "run `{run}` is private and under way, and its rounds are paid for; end it first with `starling run cancel {run}`"
+        "run `{run}` is private and still spending its privacy budget; end it first with `starling run cancel {run}`"
     )]
     Paying { run: String },
     /// The run was started by an older version, which did not store its initial weights.
     #[error(
-        "run `{run}` began with given weights, and the version of starling that began it has not kept them; submit the \
+        "run `{run}` started from given weights, which the older version of starling that started it did not \
+         keep; submit the \
          run file with the same `--weights` instead"
     )]
     NoFirstWeights { run: String },
@@ -285,14 +287,17 @@ impl<'a> Retraining<'a> {
         let others = runs.iter().filter(|other| other.id != *run && other.has_counted(worker));
         remains.extend(others.map(|other| {
             let id = &other.id;
-            format!("run {id}, which counted {worker}, too: `starling run forget {id} --worker {worker}`")
+            format!(
+                "run {id}, to which {worker} also contributed: `starling run forget {id} --worker {worker}`"
+            )
         }));
         if self.record.spec.privacy.is_some() {
             remains.push(format!("the privacy that {run} has spent: others may have learnt from it"));
         }
         if keep {
             remains.push(format!(
-                "the models of {run}, which are kept: who has them and the new ones can work out {worker}'s data from \
+                "the models of {run}, which are kept: anyone who has both them and the new ones can infer \
+                 {worker}'s data from \
                  the difference"
             ));
         }
@@ -353,7 +358,7 @@ fn known(record: &RunRecord) -> String {
     let names: Vec<&str> = record.committed.keys().take(NAMED).map(String::as_str).collect();
     let more = record.committed.len().saturating_sub(NAMED);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!(", which has counted {}{more}", names.join(", "))
+    format!(", whose contributors are {}{more}", names.join(", "))
 }
 
 #[cfg(test)]
@@ -472,19 +477,19 @@ mod tests {
                 vec![],
                 changed(&|_| ()),
                 "d",
-                "`d` was never counted in run `heart-1`, which has counted a, b, c",
+                "`d` never contributed to run `heart-1`, whose contributors are a, b, c",
             ),
-            (vec![under_way], changed(&|_| ()), "a", "without `b` already, as run `other-0`"),
+            (vec![under_way], changed(&|_| ()), "a", "retrained without `b`, as run `other-0`"),
             (
                 vec![parent],
                 changed(&|r| r.history.origin = Some("other-0".into())),
                 "a",
-                "began with the model of run `other-0`",
+                "started from the model of run `other-0`",
             ),
-            (vec![], changed(&|r| r.history.replaced_by = Some("x-9".into())), "a", "as run `x-9`"),
+            (vec![], changed(&|r| r.history.replaced_by = Some("x-9".into())), "a", "replaced by run `x-9`"),
             (vec![], changed(&|r| r.vectors.clear()), "a", "has no model yet"),
             (vec![], changed(&|r| r.spec.cohort.min_updates = 3), "a", "without `a` it has 2 workers"),
-            (vec![], changed(&|r| r.is_given = true), "a", "has not kept them"),
+            (vec![], changed(&|r| r.is_given = true), "a", "did not keep"),
             (
                 vec![],
                 changed(&|r| {
@@ -492,7 +497,7 @@ mod tests {
                     r.state = Stored::Active {};
                 }),
                 "a",
-                "takes the place of run `x-0` and is not done",
+                "is an unfinished retraining of run `x-0`",
             ),
         ] {
             let error = Retraining::plan(&runs, &record, worker).expect_err(want).to_string();

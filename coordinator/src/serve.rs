@@ -50,7 +50,7 @@ pub enum ServeError {
     #[error("identity: {0}")]
     Identity(String),
     /// A stored run cannot be resumed.
-    #[error("run `{run}` cannot be taken up: {detail}")]
+    #[error("run `{run}` cannot be loaded: {detail}")]
     Run {
         /// The run's id.
         run: String,

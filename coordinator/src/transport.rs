@@ -63,7 +63,11 @@ impl Connection {
             return Ok(());
         }
         if self.until.as_mut().poll(cx).is_ready() {
-            let why = if spoken { "its time is over" } else { "it did not speak HTTP/2 in time" };
+            let why = if spoken {
+                "its certificate or anonymous access has expired"
+            } else {
+                "it did not speak HTTP/2 in time"
+            };
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
         }
         Ok(())

@@ -75,8 +75,8 @@ fn awaited_helpers(machine: &Machine) -> String {
         .iter()
         .map(|worker| if machine.is_connected(worker) { worker.clone() } else { format!("{worker} (lost)") });
     format!(
-        "round {} has its updates and waits for {needed} more of these workers to take the masks off: {}; updates are \
-         safe, and nobody trains again",
+        "round {} has its updates and waits for {needed} more of these workers to unmask the sum: {}; the \
+         updates are stored, and no worker has to train again",
         machine.round(),
         named.collect::<Vec<_>>().join(", ")
     )
@@ -88,10 +88,10 @@ fn missing(record: &RunRecord, machine: &Machine, unfit: &BTreeMap<String, Strin
     if let Some(census) = machine.census() {
         let asked: Vec<&str> = census.asked().collect();
         if !asked.is_empty() {
-            return format!("{} tell what their data look like", asked.join(", "));
+            return format!("waiting for {} to describe their data", asked.join(", "));
         }
         if let Some((worker, why)) = census.refusal() {
-            return format!("worker `{worker}` cannot tell what its data look like: {why}");
+            return format!("worker `{worker}` cannot describe its data: {why}");
         }
     }
     let model = record.spec.external().map(|model| &model.name);
@@ -108,7 +108,7 @@ fn missing(record: &RunRecord, machine: &Machine, unfit: &BTreeMap<String, Strin
     if let (Some(replaced), [_, ..]) = (&record.history.replaces, missing.as_slice()) {
         let run = &replaced.run;
         let patience = machine.rules().deadline_ms / 1_000;
-        return format!("waits up to {patience} s for workers of {run}: {}", missing.join(", "));
+        return format!("waiting up to {patience} s for workers of {run}: {}", missing.join(", "));
     }
     if let Some((worker, why)) = unfit.first_key_value() {
         return format!("{few}: worker `{worker}` cannot take part: {why}");
@@ -143,11 +143,11 @@ fn who_is_missing(machine: &Machine) -> String {
     let away =
         members.iter().filter(|worker| !machine.is_connected(worker)).take(MISSING + 1).collect::<Vec<_>>();
     if !away.is_empty() {
-        return format!(": {needed} are needed, missing: {}", named(away));
+        return format!(": {needed} needed, missing: {}", named(away));
     }
     let there = machine.connected().take(MISSING + 1).collect::<Vec<_>>();
-    let there = if there.is_empty() { "nobody".to_owned() } else { named(there) };
-    format!(": {needed} are needed, there: {there}")
+    let there = if there.is_empty() { "none".to_owned() } else { named(there) };
+    format!(": {needed} needed, connected: {there}")
 }
 
 fn model_name(record: &RunRecord) -> String {
@@ -224,7 +224,7 @@ fn members(machine: &Machine, progress: &BTreeMap<String, String>) -> impl Itera
             member_label(*member, machine.is_connected(worker)).to_owned()
         },
         progress: if helpers.contains(worker) {
-            "asked to help to take the masks off".to_owned()
+            "asked to help unmask the sum".to_owned()
         } else {
             // The last progress report of a worker that has finished is out of date.
             let said = progress.get(worker).filter(|_| *member == Member::Training);

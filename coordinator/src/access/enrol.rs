@@ -225,7 +225,7 @@ impl Access {
     /// Issues a new certificate to a caller that the access layer has authenticated.
     pub(crate) fn renew(&self, peer: &Peer, request: &v1::RenewRequest) -> Result<v1::Certificate, Status> {
         let closed = self.closed()?;
-        let identity = peer.identity.as_ref().ok_or_else(|| refused("only a holder can renew"))?;
+        let identity = peer.identity.as_ref().ok_or_else(|| refused("renewal requires a certificate"))?;
         let holder = Holder { role: identity.role, name: identity.name.clone() };
         if holder.role == Role::Coordinator {
             return Err(ErrorCode::Forbidden.status("a coordinator renews its own certificate"));

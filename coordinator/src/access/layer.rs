@@ -48,7 +48,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let refused = match request.extensions().get::<Peer>() {
             Some(peer) => self.access.admit(peer, request.uri().path()).err(),
-            None => Some(Status::internal("a connection without its description")),
+            None => Some(Status::internal("the connection has no peer information")),
         };
         match refused {
             None => Either::Left(self.inner.call(request)),

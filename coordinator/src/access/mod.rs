@@ -115,7 +115,7 @@ impl Access {
     /// Authorises a call, or returns the reason for denying it.
     pub(crate) fn admit(&self, peer: &Peer, path: &str) -> Result<(), Status> {
         if self.is_relay && path.starts_with("/starling.v1.Operator/") {
-            let why = "this is a relay: runs and workers are steered at the coordinator above it";
+            let why = "this is a relay: manage runs and workers at its upstream coordinator";
             return Err(ErrorCode::State.status(why));
         }
         let Some(closed) = &self.closed else { return Ok(()) };
@@ -238,8 +238,8 @@ impl Closed {
         if now < authority.since() {
             tracing::warn!(
                 clock = page::table::instant(now),
-                "this machine's clock shows a time before the certificate authority was made: nobody gets a \
-                 certificate until it is set"
+                "this machine's clock shows a time before the certificate authority was made: no certificates \
+                 are issued until it is set"
             );
         }
         let own = own(&authority, &settings, now)?;

@@ -1,8 +1,8 @@
-//! The lifecycle of a run. Workers join and leave. Each round opens, accepts updates, closes, and is
-//! committed and evaluated, until the run ends.
+//! The lifecycle of a run up to each commit: workers join and leave, and a round opens, accepts updates and
+//! closes. `after_commit` continues from there.
 
 use super::{
-    Action, Counted, Decision, End, Evaluated, Facts, Kept, Machine, Member, Phase, Refusal, Token,
+    Action, Counted, Decision, End, Facts, Kept, Machine, Member, Phase, Refusal,
     attempts::Attempts,
     open_round::ATTEMPTS,
     pace::Pace,
@@ -13,7 +13,6 @@ use super::{
 };
 use algorithms::{cohort, fold::UPLOADS_MAX};
 use proto::{
-    digest::Digest,
     event::RunEvent,
     v1::{AbandonReason, DeclineReason, RejectReason},
 };
@@ -465,137 +464,5 @@ impl Machine {
     pub(super) fn unmasking(&mut self) -> Unmasking<'_> {
         let Self { rules, now, pace, roster, phase, open, closing, .. } = self;
         Unmasking { rules, now: *now, pace, roster, phase, open, closing }
-    }
-}
-
-/// Steps after a round is committed.
-impl Machine {
-    /// Notifies the cohort that the round is durable, and moves on to evaluation or the next round.
-    pub(super) fn confirm(&mut self, round: u64, digest: Digest, out: &mut Vec<Action>) {
-        if self.phase != Phase::Committing || round != self.open.round {
-            return;
-        }
-        if self.pace.is_buffered() {
-            return self.change_tasks(out, |mut tasks| tasks.confirm(digest));
-        }
-        let participants = self.open.updates();
-        out.push(Action::Publish(RunEvent::RoundCommitted { round, participants, model_digest: digest }));
-        for (worker, member) in std::mem::take(&mut self.open.cohort) {
-            let included = matches!(member, Member::Counted(_));
-            if let Member::Counted(facts) = member {
-                self.roster.observations.learn(&worker, facts, self.rules.sampler);
-                self.roster.count(&worker, round);
-            }
-            if self.is_connected(&worker) {
-                out.push(Action::Closed { worker, round, included });
-            }
-        }
-        self.open.leave(participants, &mut self.roster, &self.rules);
-        self.closing = None;
-        self.open.round += 1;
-        self.open.secrets.secret = None;
-        let every = self.rules.federated_every;
-        let is_last = self.open.round == self.rules.rounds;
-        if every > 0 && (self.open.round.is_multiple_of(every) || is_last) {
-            let connected = self.roster.connected().cloned().collect();
-            self.evaluate(connected, out);
-        } else {
-            self.advance(out);
-        }
-    }
-
-    /// Asks workers to evaluate the last committed round.
-    fn evaluate(&mut self, workers: Vec<String>, out: &mut Vec<Action>) {
-        self.phase = Phase::Evaluating;
-        let round = self.open.round - 1;
-        self.evaluation.begin(workers, round, &self.roster, out);
-        out.push(Action::Arm { token: Token::Evaluation { round }, at: self.now + self.rules.evaluation_ms });
-        self.close_evaluation(out);
-    }
-
-    /// Repeats an interrupted evaluation with the workers that are connected or reconnect in time.
-    pub(super) fn resume_evaluation(&mut self, out: &mut Vec<Action>) {
-        self.evaluation.unevaluated = false;
-        let expected = self.roster.expected().cloned().collect();
-        self.evaluate(expected, out);
-    }
-
-    pub(super) fn evaluated(&mut self, worker: &str, round: u64, report: Evaluated, out: &mut Vec<Action>) {
-        let is_asked = self.phase == Phase::Evaluating && round + 1 == self.open.round;
-        if is_asked && self.evaluation.report(worker, report) {
-            self.close_evaluation(out);
-        }
-    }
-
-    /// Stops waiting for the report of a disconnected worker.
-    fn evaluate_without(&mut self, worker: &str, out: &mut Vec<Action>) {
-        if self.phase == Phase::Evaluating && self.evaluation.awaiting.remove(worker) {
-            self.close_evaluation(out);
-        }
-    }
-
-    pub(super) fn close_evaluation(&mut self, out: &mut Vec<Action>) {
-        if let Some(found) = self.evaluation.finish() {
-            out.push(Action::FederatedDone { round: self.open.round - 1, found: Box::new(found) });
-            self.advance(out);
-        }
-    }
-
-    /// Records a round's value of the selection metric, or `None` if it has no value.
-    pub(super) fn judge(&mut self, round: u64, value: Option<f64>, out: &mut Vec<Action>) {
-        let Some(criteria) = &self.rules.criteria else { return };
-        self.evaluation.selection.judge(round, value, criteria);
-        if self.phase == Phase::Judging {
-            self.advance(out);
-        } else if self.phase == Phase::Training && self.pace.is_buffered() {
-            self.stops(out);
-        }
-    }
-
-    /// Stops the run early if its metric has not improved for long enough. Returns whether the run was
-    /// stopped.
-    pub(super) fn stops(&mut self, out: &mut Vec<Action>) -> bool {
-        let criteria = self.rules.criteria.as_ref();
-        let Some(reason) = criteria.and_then(|criteria| self.evaluation.reason_to_stop(criteria)) else {
-            return false;
-        };
-        self.end(End::Stopped(reason), out);
-        true
-    }
-
-    /// Returns whether a pending evaluation could stop the run early. If so, the next round must wait for it.
-    pub(super) fn awaits_judgement(&self) -> bool {
-        let selection = &self.evaluation.selection;
-        let may_end = |criteria| selection.may_be_over(criteria, self.open.round, self.rules.rounds);
-        !self.pace.is_buffered() && self.rules.criteria.as_ref().is_some_and(may_end)
-    }
-
-    /// Opens the next round, enters a phase that precedes it, or ends the run.
-    pub(super) fn advance(&mut self, out: &mut Vec<Action>) {
-        if self.evaluation.unevaluated {
-            self.resume_evaluation(out);
-        } else if let Some(reason) = self.open.take_void_failure(self.rules.rounds) {
-            // The same problem would also void the next round.
-            self.end(End::Failed(reason), out);
-        } else if self.open.round >= self.rules.rounds {
-            self.end(End::Finished, out);
-        } else if let Some(reason) = self.spent.clone() {
-            self.end(End::Exhausted(reason), out);
-        } else if self.stops(out) {
-            // `stops` has ended the run.
-        } else if self.paused {
-            if self.pace.is_buffered() {
-                self.abandon_round(AbandonReason::Paused, out);
-            }
-            self.phase = Phase::Paused;
-            out.push(Action::Persist);
-        } else if self.awaits_judgement() {
-            self.phase = Phase::Judging;
-        } else if self.pace.is_buffered() && !self.roster.members.is_empty() {
-            self.change_tasks(out, |mut tasks| tasks.open_next());
-        } else if !self.skip_lost_round(out) {
-            self.phase = Phase::Waiting;
-            self.try_open(out);
-        }
     }
 }

@@ -20,11 +20,12 @@
 //! * Every phase either has a timer that ends it, or has published a `Waiting` event that says what it waits
 //!   for.
 //!
-//! `lifecycle` holds the phase transitions. The state is split into independent parts: the workers
+//! `lifecycle` and `after_commit` hold the phase transitions. The state is split into independent parts: the workers
 //! (`roster`), the open round (`open_round`), evaluations (`evaluation`), asynchronous tasks (`pace`,
 //! `tasks`), and the requests before the first round (`model`, `census`). `attempts` and `secure` borrow some
 //! of them to request updates and to unmask sums.
 
+mod after_commit;
 mod attempts;
 mod census;
 mod evaluation;
@@ -419,7 +420,8 @@ impl Machine {
             // Once helpers have been asked, the round must unmask this set or none.
             self.unmasking().begin_closing(out);
         } else if self.open.is_spent {
-            let reason = "its run ended, and workers take part in no round twice".to_owned();
+            let reason =
+                "the run ended during this round, and workers never take part in a round twice".to_owned();
             self.unmasking().void(reason, None, out);
         } else if self.paused {
             self.phase = Phase::Paused;

@@ -87,7 +87,7 @@ impl AsyncRound {
         }
         if !self.has_task(worker, version) || !open.is_awaited(worker) {
             let detail = format!(
-                "version {version} is not asked of this worker (any more): the run is {} in version {}",
+                "version {version} is not, or no longer, assigned to this worker: the run is {} in version {}",
                 phase.label(),
                 open.round
             );

@@ -232,7 +232,7 @@ impl Unmasking<'_> {
                 self.arm_closing(out);
             }
             Step::Blame(helper) => {
-                let detail = "its vote or its shares do not fit".to_owned();
+                let detail = "its vote or its shares are invalid".to_owned();
                 let blame = Decline { reason: DeclineReason::Secure, detail };
                 out.push(blame.published(&name_of(closing, helper), round));
             }
@@ -240,13 +240,14 @@ impl Unmasking<'_> {
             Step::Void(Void::Helpers { there, needed }) => {
                 let last = self.open.last_refusal();
                 let reason =
-                    format!("{there} workers helped to take the masks off, {needed} are needed{last}");
+                    format!("too few workers helped to unmask the sum: {there} of the {needed} needed{last}");
                 self.void(reason, None, out);
             }
             Step::Void(Void::Shares { member }) => {
                 let worker = closing.circle().name(member).to_owned();
-                let reason =
-                    format!("what `{worker}` sealed does not fit its masks; the next round is without it");
+                let reason = format!(
+                    "the shares of `{worker}` do not match its masks; it is excluded from the next round"
+                );
                 self.void(reason, Some(worker), out);
             }
         }

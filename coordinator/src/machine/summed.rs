@@ -15,7 +15,7 @@ pub(super) fn offer_sum<'a>(
     let mut names = BTreeSet::new();
     for worker in workers {
         if !names.insert(worker) {
-            return Decision::reject(RejectReason::Facts, format!("`{worker}` is twice in a sum"));
+            return Decision::reject(RejectReason::Facts, format!("`{worker}` appears twice in a sum"));
         }
         match offer(worker) {
             Decision::Accept => wanted = Some(worker),
@@ -25,7 +25,8 @@ pub(super) fn offer_sum<'a>(
             }
         }
         if let (Some(_), Some(twice)) = (wanted, counted) {
-            let detail = format!("the update of `{twice}` in a sum was counted before, others were not");
+            let detail =
+                format!("the update of `{twice}` in a sum was already accepted, but others in it were not");
             return Decision::reject(RejectReason::NotAssigned, detail);
         }
     }

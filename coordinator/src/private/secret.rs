@@ -9,7 +9,7 @@ use std::fmt;
 
 /// The operating system could not provide random bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the operating system gives no randomness: {0}")]
+#[error("the operating system provides no randomness: {0}")]
 pub struct RandomnessError(getrandom::Error);
 
 /// 256 secret bits.

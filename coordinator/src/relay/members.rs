@@ -53,7 +53,7 @@ impl RoundMembers {
             Some(Member::Training | Member::Away) => Decision::Accept,
             Some(Member::Folded(_) | Member::Sent | Member::Counted(_)) => Decision::Duplicate,
             Some(Member::Out) | None => {
-                Decision::reject(RejectReason::NotAssigned, "the worker has no order for this round")
+                Decision::reject(RejectReason::NotAssigned, "the worker has no assignment for this round")
             }
         }
     }

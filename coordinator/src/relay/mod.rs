@@ -185,7 +185,10 @@ impl Relay {
         let spec = RunSpec::from_json(&order.spec).ok().filter(adds_up);
         let opened = spec.and_then(|spec| {
             RunHandle::of_relay(order, spec, &self.parts.config)
-                .inspect_err(|error| tracing::warn!(run = order.run, %error, "updates are not added up here"))
+                .inspect_err(|error| {
+                    tracing::warn!(run = order.run, %error, "cannot sum this run's updates; \
+                    forwarding them one by one")
+                })
                 .ok()
         });
         let region = opened.map(|(handle, commands)| {
@@ -195,7 +198,7 @@ impl Relay {
             tokio::spawn(region.run());
             orders
         });
-        tracing::info!(run = order.run, added_up = region.is_some(), "a run");
+        tracing::info!(run = order.run, added_up = region.is_some(), "relaying a new run");
         regions.insert(order.run.clone(), region);
     }
 

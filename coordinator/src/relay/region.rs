@@ -238,7 +238,7 @@ impl Region {
                 self.commands = commands;
                 self.spec.clone_from(&order.spec);
             }
-            Err(error) => tracing::warn!(run = order.run, %error, "the run file is not understood"),
+            Err(error) => tracing::warn!(run = order.run, %error, "cannot parse the run file"),
         }
     }
 

@@ -65,7 +65,7 @@ impl Relay {
     pub(crate) async fn join(&self, hello: &Hello) -> Result<UpstreamSession, (ErrorCode, String)> {
         of_region(self.name.as_str(), &hello.worker).map_err(|why| (ErrorCode::Name, why))?;
         if hello.capabilities.iter().any(|capability| capability == RELAYED) {
-            let why = format!("`{}` is a relay, and cannot be above another one", self.name);
+            let why = format!("`{}` is a relay, and cannot be the upstream of another relay", self.name);
             return Err((ErrorCode::Forbidden, why));
         }
         let relayed = [RELAYED, RELAYED_OFFERS]
@@ -94,7 +94,7 @@ impl Relay {
                 Ok(UpstreamSession { out, messages, seat, history: welcome.history })
             }
             (_, Some(Body::Refusal(refusal))) => Err((refusal.code(), refusal.detail)),
-            _ => Err(absent("its answer is no welcome")),
+            _ => Err(absent("it sent an unexpected reply")),
         }
     }
 
@@ -156,7 +156,11 @@ impl Relay {
                 Ok(Some(_)) => {}
                 Ok(None) => return tracing::info!(worker, "the coordinator ended the session"),
                 Err(status) => {
-                    return tracing::warn!(worker, why = status.message(), "the coordinator is lost");
+                    return tracing::warn!(
+                        worker,
+                        why = status.message(),
+                        "lost the connection to the coordinator"
+                    );
                 }
             }
         }

@@ -74,7 +74,7 @@ impl UpstreamLink {
         loop {
             match told.message().await {
                 Ok(Some(answer)) if is_serving(&answer) => self.health.works(Component::Upstream),
-                Ok(Some(_)) => self.health.failed(Component::Upstream, "it cannot work at present"),
+                Ok(Some(_)) => self.health.failed(Component::Upstream, "the coordinator is not serving"),
                 Ok(None) => return "it has stopped".to_owned(),
                 Err(status) => return status.message().to_owned(),
             }

@@ -153,7 +153,7 @@ impl VectorCache {
             if is_final || tries == TRIES {
                 return Err(status);
             }
-            tracing::warn!(run, %digest, why = status.message(), "fetch interrupted, going on where it stopped");
+            tracing::warn!(run, %digest, why = status.message(), "download interrupted, resuming");
             sleep(RETRY).await;
         }
         assembler.finish().map_err(|error| Status::unavailable(format!("vector {digest}: {error}")))

@@ -6,7 +6,7 @@
 //!
 //! The actor's state consists of independent parts: [`EventLog`], [`Aggregator`], [`PendingMetrics`],
 //! [`RunDisplay`], [`Background`], [`CommitLock`], [`Approvals`], [`Introductions`] and [`DueReset`].
-//! [`SecureRound`] borrows some of them. The methods here and in `rounds` coordinate them.
+//! [`SecureRound`] borrows some of them. The methods here, in `joining` and in `rounds` coordinate them.
 
 use super::{
     Command, RunContext, RunHandle, Shared,
@@ -18,7 +18,7 @@ use super::{
     decision_in,
     display::RunDisplay,
     event_log::EventLog,
-    introductions::{Introductions, introduction_ms},
+    introductions::Introductions,
     messages,
     metrics::PendingMetrics,
     private::PrivacyRules,
@@ -40,7 +40,7 @@ use proto::{
     event::RunEvent,
     model::FirstModel,
     spec::SpecError,
-    v1::{self, CoordinatorMessage, DeclineReason, RejectReason, coordinator_message::Body},
+    v1::{self, CoordinatorMessage, RejectReason, coordinator_message::Body},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -58,9 +58,9 @@ pub(crate) struct Actor {
     pub(super) log: EventLog,
     pub(super) aggregator: Aggregator,
     pub(super) approvals: Approvals,
-    introductions: Introductions,
+    pub(super) introductions: Introductions,
     /// For each worker, the last secure round whose masking group was sent to it since it connected.
-    told: BTreeMap<String, u64>,
+    pub(super) told: BTreeMap<String, u64>,
     pub(super) metrics: PendingMetrics,
     pub(super) display: RunDisplay,
     pub(super) background: Background,
@@ -240,137 +240,6 @@ impl Actor {
         }
     }
 
-    /// Passes a session's event to the machine, unless the worker must first approve the run or send its
-    /// keys.
-    async fn tell_machine(&mut self, event: Event) {
-        let is_for_machine = match &event {
-            Event::Joined { worker } => return self.offer_or_join(worker.clone()).await,
-            Event::Left { worker } => {
-                self.approvals.left(worker, self.parts.clock.now());
-                self.dismiss(worker, None).await;
-                true
-            }
-            Event::Declined { worker, round: 0, reason: DeclineReason::Secure, detail } => {
-                !self.dismiss(worker, Some(detail.clone())).await
-            }
-            _ => true,
-        };
-        if is_for_machine {
-            self.handle(event).await;
-        }
-    }
-
-    /// Offers the run to a worker that requires approval. Any other worker joins, as does one that has
-    /// already accepted.
-    async fn offer_or_join(&mut self, worker: String) {
-        if !self.parts.fleet.needs_offer(&worker) {
-            self.approvals.forget(&worker);
-            return self.join(worker).await;
-        }
-        let offer = self.approvals.offer(&worker, &self.record, self.parts.clock.now());
-        self.send(&worker, Body::Offer(offer));
-        if self.approvals.has_accepted(&worker) {
-            self.join(worker).await;
-        }
-    }
-
-    async fn offer_answered(&mut self, worker: String, answer: &v1::OfferAnswer) {
-        let Some(change) = self.approvals.answer(&worker, answer, self.parts.clock.now()) else { return };
-        if let Some(event) = change.event {
-            self.publish(event);
-        }
-        if change.is_accepted {
-            self.join(worker).await;
-        } else {
-            self.dismiss(&worker, None).await;
-            self.handle(Event::Withdrawn { worker }).await;
-        }
-        self.flush();
-    }
-
-    /// Delays the start of the run while approvals are pending.
-    async fn await_approvals(&mut self) {
-        let now = self.parts.clock.now();
-        let until = self.approvals.awaited_until(self.machine.phase(), now);
-        self.timers.extend(until.map(|at| (at, Token::Approvals)));
-        // The last worker to accept a secure run must still send its keys.
-        let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
-        if on != self.machine.awaits_approvals() {
-            self.handle(Event::AwaitApprovals { on }).await;
-        }
-    }
-
-    /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
-    /// complete.
-    async fn join(&mut self, worker: String) {
-        if self.shared.spec.secure.is_none() {
-            return self.handle(Event::Joined { worker }).await;
-        }
-        self.told.remove(&worker);
-        self.send(&worker, Body::Introduce(v1::Introduce { run: self.shared.id.clone() }));
-        if self.introductions.ask(worker) {
-            // The timeout starts with the first request, so reconnecting workers cannot extend it.
-            let at = self.parts.clock.now() + introduction_ms(self.machine.rules());
-            self.timers.insert((at, Token::Introductions));
-        }
-    }
-
-    /// Handles the key-exchange timeout: admits the workers that have answered, without the rest.
-    async fn end_introductions(&mut self) {
-        let seconds = introduction_ms(self.machine.rules()) as f64 / 1_000.0;
-        for worker in self.introductions.expire() {
-            let why = format!(
-                "it was asked for its keys and has not answered for {seconds} s; it takes part as soon as it does"
-            );
-            self.turn_away(&worker, why);
-        }
-        self.let_in().await;
-    }
-
-    /// Handles the keys that a worker sent on request.
-    async fn introduced(&mut self, worker: &str, said: &v1::Introduction) {
-        if !self.introductions.stop_asking(worker) {
-            return;
-        }
-        match self.introductions.accept(worker, said, &mut self.record, &self.machine) {
-            Ok(()) => self.display.note_unfit(worker, None),
-            Err(why) => self.turn_away(worker, why),
-        }
-        self.let_in().await;
-    }
-
-    /// Ends a worker's key exchange without keys, optionally with a reason. Returns whether a request was
-    /// pending.
-    async fn dismiss(&mut self, worker: &str, why: Option<String>) -> bool {
-        let was_asked = self.introductions.dismiss(worker);
-        if was_asked {
-            if let Some(why) = why {
-                self.turn_away(worker, why);
-            }
-            self.let_in().await;
-        }
-        was_asked
-    }
-
-    /// Admits all workers that have sent their keys, once no request is pending.
-    async fn let_in(&mut self) {
-        let Some(ready) = self.introductions.take_ready() else { return };
-        self.timers.retain(|(_, token)| *token != Token::Introductions);
-        if !ready.is_empty() {
-            self.machine.gather();
-            for worker in ready {
-                self.handle(Event::Joined { worker }).await;
-            }
-            self.handle(Event::Gathered).await;
-        }
-    }
-
-    fn turn_away(&mut self, worker: &str, why: String) {
-        tracing::warn!(worker, run = self.shared.id, "cannot take part: {why}");
-        self.display.note_unfit(worker, Some(why));
-        self.flush();
-    }
-
     pub(super) async fn handle(&mut self, event: Event) {
         let actions = self.decide(event);
         self.act(actions).await;
@@ -525,7 +394,10 @@ impl Actor {
         let begun = match begun {
             Ok(Ok(record)) => self.reload(record).map_err(BeginError::from),
             Ok(Err(error)) => Err(error),
-            Err(error) => return tracing::error!(run = self.shared.id, %error, "the first weights are lost"),
+            Err(error) => {
+                return tracing::error!(run = self.shared.id, %error, "the task that stores the \
+            initial weights failed");
+            }
         };
         match begun {
             Ok(()) => {}
@@ -557,7 +429,7 @@ impl Actor {
         let Some(record) = agree::fresh_record(&self.parts, &self.record).await else { return false };
         let reloaded = self.reload(record);
         if let Err(error) = &reloaded {
-            tracing::error!(run = self.shared.id, %error, "the run keeps its model");
+            tracing::error!(run = self.shared.id, %error, "cannot reinitialise the run; it keeps its current model");
         }
         reloaded.is_ok()
     }
@@ -574,7 +446,8 @@ impl Actor {
             return self.handle(Event::Failed { reason: error.to_string() }).await;
         }
         self.publish(agree::event(&schema, sites, notes));
-        tracing::info!(run = self.shared.id, model = %self.record.vectors[MODEL], "the model is made");
+        tracing::info!(run = self.shared.id, model = %self.record.vectors[MODEL], "built the model from the \
+        negotiated schema");
         self.persist().await;
         Box::pin(self.start()).await;
     }

@@ -30,7 +30,7 @@ pub(super) async fn fresh_record(parts: &RunContext, record: &RunRecord) -> Opti
         (Some(false), false) => with_model(parts, record.clone())
             .await
             .inspect_err(|why| {
-                tracing::warn!(run = record.id, why, "only workers that tell of their data can take part");
+                tracing::warn!(run = record.id, why, "only workers that describe their data can take part");
             })
             .ok(),
         _ => None,
@@ -93,7 +93,7 @@ fn merge(told: BTreeMap<String, String>) -> Result<Agreed, String> {
         });
         match checked {
             Ok(told) => sites.extend(told),
-            Err(why) => unusable.push(format!("what {worker} tells cannot be used: {why}")),
+            Err(why) => unusable.push(format!("the data description from {worker} is invalid: {why}")),
         }
     }
     if sites.is_empty() {

@@ -62,7 +62,7 @@ impl BlockingContext {
 
     /// Retries writing an update at a fixed interval. Returns `None` if the coordinator shuts down first.
     pub(super) fn retry_write<T, E: Display>(&self, step: impl FnMut() -> Result<T, E>) -> Option<T> {
-        self.retry_with("an update cannot be kept", RETRY_WRITE, RETRY_WRITE, step)
+        self.retry_with("cannot store an update", RETRY_WRITE, RETRY_WRITE, step)
     }
 
     /// Reads a stored vector into a pooled buffer. Returns `None` if the coordinator shuts down first.

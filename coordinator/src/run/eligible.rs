@@ -40,14 +40,14 @@ pub(crate) fn fits(run: &Shared, worker: &str, offers: &Offers) -> Result<(), Un
         *needs && !offers.capabilities.iter().any(|capability| capability == feature)
     };
     if lacks(&(run.spec.secure.is_some(), proto::MASKS)) {
-        let why = "its owner has not given it the federation's secret, or its version of starling is an older one: \
-                   the run has secure aggregation, for which `secure.secret` stands in the worker's configuration";
+        let why = "the run uses secure aggregation, but the worker lacks the federation's secret or runs an \
+            older version of starling; set `secure.secret` in the worker's configuration";
         return Err(Unfit::Lacks(why.to_owned()));
     }
     match needed.iter().find(|needed| lacks(needed)) {
         None => Ok(()),
         Some((_, feature)) => {
-            Err(Unfit::Lacks(format!("its version of starling has no `{feature}`; a newer one has")))
+            Err(Unfit::Lacks(format!("its version of starling has no `{feature}`; upgrade it")))
         }
     }
 }
@@ -66,8 +66,9 @@ pub(crate) fn check_relay(spec: &RunSpec, offers: &Offers) -> Result<(), SpecErr
     if !is_relayed || !spec.has_central_noise() {
         return Ok(());
     }
-    let detail = "the coordinator adds the noise of this run, and a relay would see updates without it, and who was \
-                  drawn; connect workers to the coordinator itself, or choose a mechanism by which they add the noise";
+    let detail = "the coordinator adds the noise of this run, and a relay would see the updates without noise \
+        and learn who was sampled; connect workers to the coordinator itself, or choose a mechanism by which \
+        they add the noise";
     Err(SpecError::new("privacy.mechanism", detail))
 }
 

@@ -107,7 +107,7 @@ impl Introductions {
         match known.filter(is_there).find(is_same) {
             None => Ok(introduction),
             Some(other) => Err(format!(
-                "it shows the keys of `{}`; each worker needs a `state_dir` of its own, which is no copy",
+                "it shows the keys of `{}`; each worker needs a `state_dir` of its own, not a copy of another's",
                 other.worker
             )),
         }

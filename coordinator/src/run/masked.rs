@@ -50,7 +50,7 @@ pub struct Misfit {
 #[derive(Debug, thiserror::Error)]
 pub enum UnfitUpdate {
     /// The worker is not in the round's masking group.
-    #[error("the worker is not in this round's circle")]
+    #[error("the worker is not in this round's masking group")]
     Stranger,
     /// The attached encrypted shares are malformed.
     #[error(transparent)]
@@ -110,8 +110,9 @@ impl MaskedUploads {
     pub fn misfit(&self, circle: &Circle) -> Option<Misfit> {
         if let Some(index) = outlier(circle, &self.receipts) {
             let worker = circle.name(index).to_owned();
-            let reason =
-                format!("`{worker}` masks differently from the others: {HINT}; the next round is without it");
+            let reason = format!(
+                "`{worker}` masks differently from the others: {HINT}; it is excluded from the next round"
+            );
             return Some(Misfit { reason, worker: Some(worker) });
         }
         self.receipts.iter().find_map(|(index, receipt)| {

@@ -21,6 +21,7 @@ mod eligible;
 mod ending;
 mod event_log;
 mod introductions;
+mod joining;
 pub(crate) mod masked;
 mod messages;
 mod metrics;
@@ -459,7 +460,7 @@ impl RunHandle {
     /// Sends a command from a blocking thread, waiting for room so that it is not dropped under load.
     pub(crate) fn send_blocking(&self, command: Command) {
         if self.commands.blocking_send(command).is_err() {
-            tracing::warn!(run = self.shared.id, "a command came while the coordinator stopped");
+            tracing::warn!(run = self.shared.id, "dropped a command because the coordinator is stopping");
         }
     }
 

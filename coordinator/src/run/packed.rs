@@ -46,7 +46,8 @@ impl Shared {
 
     /// Records that a spill file failed, so that later payloads stay in memory.
     pub(crate) fn note_failure(&self, error: &io::Error) {
-        tracing::warn!(run = self.id, %error, "an upload cannot be kept in a file; from now on all are in memory");
+        tracing::warn!(run = self.id, %error, "cannot write an upload to a file; keeping all further uploads in \
+            memory");
         self.has_failed.store(true, Ordering::Relaxed);
     }
 

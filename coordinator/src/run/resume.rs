@@ -20,8 +20,8 @@ pub(crate) enum ResumeError {
     },
     /// A failed private run cannot be resumed, because its rounds are charged to the budget only once.
     #[error(
-        "has failed, and its privacy is accounted for; begin another one with its model, which the ledger admits or \
-         refuses: `starling run submit FILE --from {run}`"
+        "is private and cannot be resumed after a failure; start a new run from its model, if the privacy \
+         budget allows: `starling run submit FILE --from {run}`"
     )]
     PaidAndFailed {
         /// Id of the run.
@@ -29,8 +29,8 @@ pub(crate) enum ResumeError {
     },
     /// A private run's guarantee covers a fixed number of rounds.
     #[error(
-        "has promised its privacy for {rounds} rounds; begin another one with its model, which the ledger admits or \
-         refuses: `starling run submit FILE --from {run}`"
+        "has a privacy guarantee for {rounds} rounds only; start a new run from its model, if the privacy \
+         budget allows: `starling run submit FILE --from {run}`"
     )]
     Promised {
         /// The number of rounds in the run file.
@@ -42,10 +42,10 @@ pub(crate) enum ResumeError {
     #[error("keeps no client state; resume it without `--reset-client-state`")]
     NoStates,
     /// A private run's guarantee depends on the rounds in which each worker took part.
-    #[error("is private, and its client states cannot begin anew; begin another run with its model instead")]
+    #[error("is private, and its client states cannot be reset; start a new run from its model instead")]
     PrivateStates,
     /// The run's files are damaged, or its record is invalid.
-    #[error("cannot go on: {0}")]
+    #[error("cannot be resumed: {0}")]
     Damaged(String),
     /// The new number of rounds is invalid.
     #[error("cannot be extended: {0}")]

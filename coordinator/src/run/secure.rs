@@ -100,7 +100,7 @@ impl SecureRound<'_> {
                 Some(circle)
             }
             Err(objection) => {
-                tracing::error!(run = self.shared.id, round, %objection, "nobody can mask");
+                tracing::error!(run = self.shared.id, round, %objection, "the masking group cannot be formed");
                 None
             }
         }
@@ -121,7 +121,7 @@ impl SecureRound<'_> {
     pub(super) async fn seal(&mut self, round: u64) -> Result<Option<SealedSet>, Event> {
         let spoilt = |reason: String, worker| Event::Spoilt { round, reason, worker };
         let Some(circle) = self.circle() else {
-            return Err(spoilt("it has no circle".to_owned(), None));
+            return Err(spoilt("the round has no masking group".to_owned(), None));
         };
         if let Some(misfit) = self.uploads().misfit(&circle) {
             if let Some(worker) = &misfit.worker {
@@ -182,7 +182,8 @@ impl SecureRound<'_> {
     pub(super) async fn restore(&mut self, state: ClosingState) -> Result<(Closing, Vec<String>), String> {
         let ClosingState { sum, sealed, receipts } = state;
         let round = self.round;
-        let circle = self.circle().ok_or_else(|| format!("the masked sum of round {round} has no circle"))?;
+        let circle =
+            self.circle().ok_or_else(|| format!("the masked sum of round {round} has no masking group"))?;
         let store = Arc::clone(&self.parts.store);
         let members = Arc::clone(&circle);
         let read = tokio::task::spawn_blocking(move || {
@@ -192,7 +193,7 @@ impl SecureRound<'_> {
         });
         let read = read.await.map_err(|error| error.to_string());
         let read = read.and_then(|read| read.map_err(|error| error.to_string()));
-        let whole = read.and_then(|masked| masked.ok_or_else(|| "it has another length".to_owned()));
+        let whole = read.and_then(|masked| masked.ok_or_else(|| "it has the wrong length".to_owned()));
         let begun = whole.and_then(|masked| {
             let closing = Closing::new(Circle::clone(&circle), masked.receipts.clone());
             Ok((closing.map_err(|error| error.to_string())?, masked))
@@ -234,7 +235,7 @@ impl SecureRound<'_> {
     /// Unmasks and decodes the sum. Returns the event that reports the result to the machine.
     pub(super) async fn unmask(&mut self, round: u64, masks: Masks) -> Event {
         let Some(circle) = self.circle() else {
-            return Event::Unmasked { round, fault: Some("it has no circle".to_owned()) };
+            return Event::Unmasked { round, fault: Some("the round has no masking group".to_owned()) };
         };
         let masked = std::mem::take(self.uploads());
         let shared = Arc::clone(self.shared);
@@ -250,7 +251,7 @@ impl SecureRound<'_> {
                 None
             }
             Ok(Err(fault)) => Some(fault),
-            Err(error) => Some(format!("taking the masks off failed: {error}")),
+            Err(error) => Some(format!("unmasking failed: {error}")),
         };
         Event::Unmasked { round, fault }
     }

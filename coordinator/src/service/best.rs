@@ -14,8 +14,8 @@ pub(super) fn check(spec: &RunSpec, host: &dyn ModelHost) -> Result<(), Status> 
         return Ok(());
     }
     let out_of_reach = match (spec.external(), spec.provider()) {
-        (Some(_), _) => Some("does not have the network of a model of one's own"),
-        (None, Some(_)) => Some("asks no provider"),
+        (Some(_), _) => Some("cannot run a custom model"),
+        (None, Some(_)) => Some("does not query model providers"),
         (None, None) => None,
     };
     if let Some(why) = out_of_reach {
@@ -50,9 +50,9 @@ pub(super) fn unjudged(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
     }
     let data = &spec.data.name;
     let (why, own) = if spec.external().is_some() {
-        ("the coordinator does not have its network".to_owned(), None)
+        ("the coordinator cannot run a custom model".to_owned(), None)
     } else if spec.provider().is_some() {
-        ("the coordinator asks no provider".to_owned(), None)
+        ("the coordinator does not query model providers".to_owned(), None)
     } else {
         (
             format!("the coordinator has no held-out set for `{data}`"),
@@ -62,7 +62,7 @@ pub(super) fn unjudged(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
     let workers = workers_may(spec).then(|| "set `federated = true` under [evaluation]".to_owned());
     let ways: Vec<String> = workers.into_iter().chain(own).collect();
     let advice = if ways.is_empty() { String::new() } else { format!("; {}", ways.join(", or ")) };
-    Some(format!("nobody judges the model of this run: {why}, and workers are not asked{advice}"))
+    Some(format!("this run's model will not be evaluated: {why}, and federated evaluation is off{advice}"))
 }
 
 /// Returns the best round, and the run's record as it was after that round. `record` comes from the store and
@@ -71,7 +71,7 @@ pub(super) fn after_best(run: &RunHandle, record: &RunRecord) -> Result<(RunReco
     let id = &record.id;
     let Some(criterion) = &record.spec.evaluation.best else {
         return Err(ErrorCode::NotFound.status(format!(
-            "run `{id}` does not ask which round is the best (`best` under `[evaluation]` of its run file)"
+            "run `{id}` does not select a best round; set `best` under `[evaluation]` in its run file"
         )));
     };
     let known = run.summary.borrow().best.clone();
@@ -133,10 +133,16 @@ mod tests {
             RunSpec::from_toml(&format!("{text}{keys}")).unwrap()
         };
         let note = unjudged(&spec(""), &Data(false)).unwrap();
-        assert!(note.contains("asks no provider") && note.contains("`federated = true`"), "{note}");
+        assert!(
+            note.contains("does not query model providers") && note.contains("`federated = true`"),
+            "{note}"
+        );
         let note = unjudged(&spec("[secure]\n"), &Data(false)).unwrap();
-        assert!(note.ends_with("asks no provider, and workers are not asked"), "{note}");
+        assert!(note.ends_with("does not query model providers, and federated evaluation is off"), "{note}");
         let refused = check(&spec("[evaluation]\nbest='accuracy'\n"), &Data(false)).unwrap_err();
-        assert!(refused.message().contains("asks no provider; let workers evaluate"), "{refused}");
+        assert!(
+            refused.message().contains("does not query model providers; let workers evaluate"),
+            "{refused}"
+        );
     }
 }

@@ -51,7 +51,7 @@ pub(super) fn first_model(
     let given = match first {
         First::Own => None,
         First::Offered(digest) => {
-            let gone = "the weights that were offered are gone; offer them again";
+            let gone = "the uploaded weights are no longer available; submit the run again";
             Some(service.arrivals.take(digest).ok_or_else(|| ErrorCode::NotFound.status(gone))?)
         }
         First::Run(run) => Some(model_of_run(&service.parts, spec, &run)?),
@@ -104,7 +104,7 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<FirstMo
     let id = &run.shared.id;
     if spec.privacy.is_some() && run.shared.privacy.aggregator().is_none() {
         return Err(ErrorCode::Spec.status(format!(
-            "privacy: run `{id}` promises nothing, so that its model may tell of its data; if they are public, \
+            "privacy: run `{id}` is not private, so its model may reveal its data; if the data is public, \
              export it and give the file with `--weights`"
         )));
     }
@@ -119,8 +119,8 @@ fn model_of_run(parts: &RunContext, spec: &RunSpec, run: &str) -> Result<FirstMo
 
 fn unpaid(model: &str) -> Status {
     ErrorCode::Spec.status(format!(
-        "privacy: the first weights of `{model}` would come from a worker, whose data they may have seen, and \
-         nothing pays for that; give them with `starling run submit FILE --weights INIT.safetensors`"
+        "privacy: the first weights of `{model}` would come from a worker and could depend on its data, which \
+         the privacy guarantee does not cover; give them with `starling run submit FILE --weights INIT.safetensors`"
     ))
 }
 

@@ -127,7 +127,7 @@ fn go_on_with_state(store: &Store, old: &RunRecord, plan: &Retraining<'_>) -> Re
     let state = old.history.kept.get(&plan.from).cloned().unwrap_or_default();
     let then = RunRecord { vectors: state.vectors, ..old.clone() };
     let model = newest_model(store.blobs(), &then).map_err(store_failed)?;
-    let model = model.ok_or_else(|| ErrorCode::Store.status("a kept state lacks its model"))?;
+    let model = model.ok_or_else(|| ErrorCode::Store.status("a checkpoint lacks its model"))?;
     let algorithm = old.spec.make_algorithm().map_err(wrong)?;
     let fresh = old.spec.first_vectors(algorithm.as_ref(), model.weights, model.buffers).map_err(wrong)?;
     let number = store.next_number().map_err(store_failed)?;
@@ -193,7 +193,9 @@ pub(super) fn check_place(fleet: &Fleet, run: &RunHandle) -> Result<(), Status> 
     let runs = fleet.runs();
     let Some(other) = runs.iter().find(has_place) else { return Ok(()) };
     let by = &other.shared.id;
-    let text = format!("run `{id}` is trained again without one of its workers; go on with run `{by}`");
+    let text = format!(
+        "run `{id}` is replaced by a retraining without one of its workers; continue with run `{by}`"
+    );
     Err(ErrorCode::State.status(text))
 }
 

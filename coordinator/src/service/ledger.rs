@@ -110,14 +110,15 @@ pub(super) async fn reset(
     let v1::ResetLedgerRequest { dataset, reason } = request;
     let reason = reason.trim().to_owned();
     if reason.is_empty() || reason.chars().count() > REASON_MAX {
-        let text = format!("a reset needs its reason, 1 to {REASON_MAX} characters: it is kept for ever");
+        let text =
+            format!("a reset needs a reason of 1 to {REASON_MAX} characters, which is stored permanently");
         return Err(ErrorCode::Malformed.status(text));
     }
     // Block submissions during the reset.
     let _one_at_a_time = service.submission.lock().await;
     if let Some(run) = paying_from(service.fleet(), &dataset).next() {
         let id = &run.shared.id;
-        return Err(ErrorCode::State.status(format!("run `{id}` pays from this ledger; cancel it first")));
+        return Err(ErrorCode::State.status(format!("run `{id}` is charged to this ledger; cancel it first")));
     }
     let store = Arc::clone(&service.parts.store);
     let name = dataset.clone();

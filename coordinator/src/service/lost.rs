@@ -35,7 +35,7 @@ pub(super) async fn learn_of_lost(service: &Service, worker: &str, heard: Vec<He
     });
     let compared = compared.await.map_err(|error| error.to_string());
     if let Err(error) = compared.and_then(|compared| compared.map_err(|error| error.to_string())) {
-        tracing::error!(error, "it is not known whether workers know later rounds than this folder");
+        tracing::error!(error, "cannot check whether workers know later rounds than this data directory");
     }
 }
 
@@ -48,7 +48,7 @@ fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), Store
     let dataset = payments.as_ref().map(|[payment, _]| payment.dataset.clone());
     let is_correlated = payments.as_ref().is_some_and(|[before, _]| before.event.is_some());
     if payments.is_none() && !spec.is_empty() {
-        tracing::warn!(run, worker, rounds, "a worker tells of a private run that makes no sense here");
+        tracing::warn!(run, worker, rounds, "ignoring a worker's report of an invalid private run");
         return Ok(());
     }
     let heard = Heard { run, name, rounds, payments };
@@ -67,8 +67,8 @@ fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), Store
         // Correlated noise is fixed per round. Reusing it on a different sum would reveal the difference of
         // the two sums.
         let reason = format!(
-            "a restored backup lacks rounds of it that were released, and its noise must not be used twice; \
-             begin another run with its model: `starling run submit FILE --from {run}`"
+            "a restored backup lacks rounds that this run has released, and its noise must not be used twice; \
+             start a new run from its model: `starling run submit FILE --from {run}`"
         );
         handle.send_blocking(Command::Machine(Event::Failed { reason }));
     }
@@ -85,16 +85,15 @@ fn compare(service: &Service, worker: &str, heard: HeardRun) -> Result<(), Store
             format!("; the privacy ledger of `{dataset}` was charged for the releases that it lacks")
         }
         Some(dataset) => format!(
-            "; the privacy ledger of `{dataset}` lacks their releases and counts another promise: begin no \
-             private run on it"
+            "; the privacy ledger of `{dataset}` lacks their releases and tracks a different kind of guarantee: \
+             do not start a private run on it"
         ),
     };
     tracing::warn!(
         run,
         worker,
         "this data directory is an older copy, perhaps a restored backup: a worker knows {rounds} rounds of \
-         `{run}`, here are {here}{ledger}. Revoke again whom you have revoked since, and submit again what is \
-         missing"
+         `{run}`, here are {here}{ledger}. Repeat all revocations made since the copy, and submit missing runs again"
     );
     let outcome = format!("worker {worker} knows {rounds} rounds, here are {here}{ledger}");
     service.parts.access.note(Note::own(Action::Restored, run.as_str()).with_outcome(&outcome));

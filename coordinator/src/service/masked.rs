@@ -75,8 +75,8 @@ fn vet(header: &UploadHeader, circle: &Circle, lr: f32) -> Result<Digest, Refusa
     }
     let told = (header.examples, header.steps, header.train_loss, header.seconds);
     if told != (1, 1, 0.0, 0.0) || header.lr != lr {
-        let detail =
-            "a masked update tells 1 example, 1 step, no loss, no seconds and the round's learning rate";
+        let detail = "a masked update must report 1 example, 1 step, no loss, no training time and \
+            the round's learning rate";
         return Err(Refusal::new(RejectReason::Facts, detail));
     }
     Digest::from_bytes(&header.digest).map_err(|error| Refusal::new(RejectReason::Digest, error.to_string()))

@@ -96,7 +96,7 @@ fn in_words(run: &RunHandle) -> String {
 /// Returns the caller of a request.
 fn peer_of<T>(request: &tonic::Request<T>) -> Result<crate::transport::Peer, Status> {
     let peer = request.extensions().get().cloned();
-    peer.ok_or_else(|| Status::internal("a connection without its description"))
+    peer.ok_or_else(|| Status::internal("the connection has no peer information"))
 }
 
 fn draining() -> Status {

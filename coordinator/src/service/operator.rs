@@ -235,7 +235,7 @@ async fn reset_states(run: &RunHandle, state: RunState) -> Result<(), Status> {
     let id = &run.shared.id;
     check_reset(&run.shared).map_err(|why| ErrorCode::State.status(format!("run `{id}` {why}")))?;
     if !matches!(state, RunState::Failed | RunState::Paused) {
-        let text = format!("run `{id}` is under way; hold it first with `starling run pause {id}`");
+        let text = format!("run `{id}` is active; pause it first with `starling run pause {id}`");
         return Err(ErrorCode::State.status(text));
     }
     let reason = "an operator has asked for it".to_owned();

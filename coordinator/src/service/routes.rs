@@ -109,7 +109,7 @@ fn upload(service: &Service, request: http::Request<Body>) -> Result<http::Respo
 
 fn caller(request: &http::Request<Body>) -> Result<Peer, Status> {
     let peer = request.extensions().get::<Peer>().cloned();
-    peer.ok_or_else(|| Status::internal("a connection without its description"))
+    peer.ok_or_else(|| Status::internal("the connection has no peer information"))
 }
 
 fn response(body: Body) -> http::Response<Body> {

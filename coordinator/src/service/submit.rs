@@ -108,7 +108,8 @@ pub(super) async fn extend(
     let extended = run.ask(|reply| Command::Extend { rounds, reply }).await.ok_or_else(draining)?;
     let summary =
         extended.map_err(|why| ErrorCode::State.status(format!("run `{}` {why}", run.shared.id)))?;
-    let subject = format!("{}: {rounds} more rounds", summary.id);
+    let unit = if rounds == 1 { "round" } else { "rounds" };
+    let subject = format!("{}: {rounds} more {unit}", summary.id);
     service.parts.access.note(noted(peer, Action::Extended, subject));
     Ok(summary)
 }

@@ -95,7 +95,7 @@ pub(super) async fn serve(
 fn may_send(service: &Service, peer: &Peer, header: &UploadHeader, workers: &[&str]) -> Result<(), String> {
     let is_relay = peer.identity.as_ref().is_none_or(|identity| identity.role == Role::Relay);
     if !header.summed.is_empty() && (!is_relay || service.relay.is_some()) {
-        return Err("a sum of updates comes from a relay, and goes to a coordinator".to_owned());
+        return Err("only a relay may send a sum of updates, and only to a coordinator".to_owned());
     }
     workers.iter().try_for_each(|worker| speaks_for(peer, worker))
 }

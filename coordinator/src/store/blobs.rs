@@ -232,7 +232,7 @@ impl Blobs {
         let file = self.file(digest).map_err(|e| fail(format!("cannot be opened: {e}")))?;
         let length = file.metadata().map_err(|e| fail(e.to_string()))?.len();
         if length % 4 != 0 {
-            return Err(fail(format!("{length} bytes are no f32 vector")));
+            return Err(fail(format!("its size of {length} bytes is not a multiple of 4")));
         }
         let mut vector = buffer();
         vector.resize(length as usize / 4, 0.0);

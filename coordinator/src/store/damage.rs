@@ -32,8 +32,10 @@ pub(crate) fn sound_runs(store: &Store, now_ms: u64) -> Result<Vec<RunRecord>, S
             continue;
         }
         let Err(error) = verify_vectors(store.blobs(), run) else { continue };
-        let reason =
-            format!("{DAMAGED}{error}; `starling run resume {}` goes on once it is restored", run.id);
+        let reason = format!(
+            "{DAMAGED}{error}; `starling run resume {}` continues the run once the file is restored",
+            run.id
+        );
         tracing::error!(run = run.id, reason, "the run has failed");
         run.state = Stored::Failed { reason: reason.clone() };
         let sequence = store.next_sequence(&run.id)?;

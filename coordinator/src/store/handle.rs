@@ -130,13 +130,13 @@ impl Handle {
         // not an empty one.
         *slot = None;
         let database = renewed(&self.file).map_err(|error| {
-            io::Error::other(format!("{} cannot be written anew: {error}", self.file.display()))
+            io::Error::other(format!("{} cannot be written again: {error}", self.file.display()))
         });
         let database = database.map_err(StorageError::Io)?;
         self.rewrite(&database).map_err(|error| {
             StorageError::Io(io::Error::other(format!("what was not yet synced cannot be written: {error}")))
         })?;
-        tracing::info!(file = %self.file.display(), "written anew");
+        tracing::info!(file = %self.file.display(), "rewrote the database file");
         *slot = Some(database);
         Ok(())
     }
@@ -204,7 +204,7 @@ fn open_checked(open: impl FnOnce() -> Result<Database, DatabaseError>) -> Resul
         let mut database = open()?;
         if !database.check_integrity()? {
             return Err(damaged(
-                "it is set back to the last commit that is whole; start again to go on from there",
+                "it was rolled back to the last intact commit; restart to continue from there",
             ));
         }
         Ok(database)
@@ -237,7 +237,7 @@ fn checked(open: impl FnOnce() -> Result<Database, DatabaseError>) -> Result<Dat
     opened.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         Err(damaged(
-            text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("its pages make no sense"),
+            text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("its pages are invalid"),
         ))
     })
 }

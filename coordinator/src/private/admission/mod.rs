@@ -54,8 +54,9 @@ impl fmt::Display for OverBudget {
         }
         write!(f, "{error}; {room} (the ledger of `{dataset}` holds ε = {spent:.4} already")?;
         for (at, (run, rest)) in reserved.iter().enumerate() {
-            let before = if at == 0 { "; still to be released by runs under way: " } else { ", " };
-            write!(f, "{before}`{run}` ({rest} rounds)")?;
+            let before = if at == 0 { "; reserved by active runs: " } else { ", " };
+            let unit = if rest.get() == 1 { "round" } else { "rounds" };
+            write!(f, "{before}`{run}` ({rest} {unit})")?;
         }
         write!(f, ")")?;
         if owner.is_none() && (*spent > 0.0 || !reserved.is_empty()) {
@@ -82,8 +83,9 @@ pub enum Room {
 impl fmt::Display for Room {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AllOrNone => f.write_str("this mechanism pays for all its rounds before the first"),
+            Self::AllOrNone => f.write_str("this mechanism charges the budget for all its rounds in advance"),
             Self::Rounds(0) => f.write_str("not even one round fits"),
+            Self::Rounds(1) => f.write_str("at most 1 round fits"),
             Self::Rounds(most) => write!(f, "at most {most} rounds fit"),
             Self::Unknown(error) => write!(f, "{error}"),
         }

@@ -39,7 +39,7 @@ fn what_does_not_fit_is_refused_with_what_would() {
     pay(&mut journal, "other-1", &aggregator, 1..=4);
     let error = aggregator.admit(&journal, 10, &[]).unwrap_err().to_string();
     assert!(error.contains("above the budget of 2") && error.contains("at most 6 rounds fit"), "{error}");
-    assert!(!error.contains("under way"), "{error}");
+    assert!(!error.contains("active runs"), "{error}");
     aggregator.admit(&journal, 6, &[]).unwrap();
     assert!(aggregator.hides_cohort());
 }
@@ -53,7 +53,7 @@ fn what_runs_under_way_have_still_to_release_is_reserved() {
     for paid in [0, 3] {
         pay(&mut journal, "a-1", &aggregator, 1..=paid);
         let error = aggregator.admit(&journal, 10, &active).unwrap_err().to_string();
-        let rest = format!("under way: `a-1` ({} rounds)", 7 - paid);
+        let rest = format!("active runs: `a-1` ({} rounds)", 7 - paid);
         assert!(error.contains("at most 3 rounds fit") && error.contains(&rest), "{paid}: {error}");
         aggregator.admit(&journal, 3, &active).unwrap();
     }
@@ -61,7 +61,7 @@ fn what_runs_under_way_have_still_to_release_is_reserved() {
     aggregator.admit(&journal, 7, &[]).unwrap();
     assert!(aggregator.admit(&journal, 8, &[]).is_err());
     pay(&mut journal, "a-1", &aggregator, 4..=7);
-    assert!(!aggregator.admit(&journal, 4, &active).unwrap_err().to_string().contains("under way"));
+    assert!(!aggregator.admit(&journal, 4, &active).unwrap_err().to_string().contains("active runs"));
 }
 
 #[test]

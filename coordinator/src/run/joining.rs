@@ -1,0 +1,139 @@
+//! How a worker joins a run: first its site owner's approval, if required, and then the key exchange of a secure
+//! run. The state machine learns of the worker only after both.
+
+use super::{actor::Actor, introductions::introduction_ms};
+use crate::machine::{Event, Token};
+use proto::v1::{self, DeclineReason, coordinator_message::Body};
+
+impl Actor {
+    /// Passes a session's event to the machine, unless the worker must first approve the run or send its
+    /// keys.
+    pub(super) async fn tell_machine(&mut self, event: Event) {
+        let is_for_machine = match &event {
+            Event::Joined { worker } => return self.offer_or_join(worker.clone()).await,
+            Event::Left { worker } => {
+                self.approvals.left(worker, self.parts.clock.now());
+                self.dismiss(worker, None).await;
+                true
+            }
+            Event::Declined { worker, round: 0, reason: DeclineReason::Secure, detail } => {
+                !self.dismiss(worker, Some(detail.clone())).await
+            }
+            _ => true,
+        };
+        if is_for_machine {
+            self.handle(event).await;
+        }
+    }
+
+    /// Offers the run to a worker that requires approval. Any other worker joins, as does one that has
+    /// already accepted.
+    pub(super) async fn offer_or_join(&mut self, worker: String) {
+        if !self.parts.fleet.needs_offer(&worker) {
+            self.approvals.forget(&worker);
+            return self.join(worker).await;
+        }
+        let offer = self.approvals.offer(&worker, &self.record, self.parts.clock.now());
+        self.send(&worker, Body::Offer(offer));
+        if self.approvals.has_accepted(&worker) {
+            self.join(worker).await;
+        }
+    }
+
+    pub(super) async fn offer_answered(&mut self, worker: String, answer: &v1::OfferAnswer) {
+        let Some(change) = self.approvals.answer(&worker, answer, self.parts.clock.now()) else { return };
+        if let Some(event) = change.event {
+            self.publish(event);
+        }
+        if change.is_accepted {
+            self.join(worker).await;
+        } else {
+            self.dismiss(&worker, None).await;
+            self.handle(Event::Withdrawn { worker }).await;
+        }
+        self.flush();
+    }
+
+    /// Delays the start of the run while approvals are pending.
+    pub(super) async fn await_approvals(&mut self) {
+        let now = self.parts.clock.now();
+        let until = self.approvals.awaited_until(self.machine.phase(), now);
+        self.timers.extend(until.map(|at| (at, Token::Approvals)));
+        // The last worker to accept a secure run must still send its keys.
+        let on = until.is_some() || (self.machine.awaits_approvals() && self.introductions.is_waiting());
+        if on != self.machine.awaits_approvals() {
+            self.handle(Event::AwaitApprovals { on }).await;
+        }
+    }
+
+    /// Reports a worker to the machine. In a secure run, this waits until all pending key exchanges are
+    /// complete.
+    async fn join(&mut self, worker: String) {
+        if self.shared.spec.secure.is_none() {
+            return self.handle(Event::Joined { worker }).await;
+        }
+        self.told.remove(&worker);
+        self.send(&worker, Body::Introduce(v1::Introduce { run: self.shared.id.clone() }));
+        if self.introductions.ask(worker) {
+            // The timeout starts with the first request, so reconnecting workers cannot extend it.
+            let at = self.parts.clock.now() + introduction_ms(self.machine.rules());
+            self.timers.insert((at, Token::Introductions));
+        }
+    }
+
+    /// Handles the key-exchange timeout: admits the workers that have answered, without the rest.
+    pub(super) async fn end_introductions(&mut self) {
+        let seconds = introduction_ms(self.machine.rules()) as f64 / 1_000.0;
+        for worker in self.introductions.expire() {
+            let why = format!(
+                "it was asked for its keys and has not answered for {seconds} s; it takes part as soon as it does"
+            );
+            self.turn_away(&worker, why);
+        }
+        self.let_in().await;
+    }
+
+    /// Handles the keys that a worker sent on request.
+    pub(super) async fn introduced(&mut self, worker: &str, said: &v1::Introduction) {
+        if !self.introductions.stop_asking(worker) {
+            return;
+        }
+        match self.introductions.accept(worker, said, &mut self.record, &self.machine) {
+            Ok(()) => self.display.note_unfit(worker, None),
+            Err(why) => self.turn_away(worker, why),
+        }
+        self.let_in().await;
+    }
+
+    /// Ends a worker's key exchange without keys, optionally with a reason. Returns whether a request was
+    /// pending.
+    async fn dismiss(&mut self, worker: &str, why: Option<String>) -> bool {
+        let was_asked = self.introductions.dismiss(worker);
+        if was_asked {
+            if let Some(why) = why {
+                self.turn_away(worker, why);
+            }
+            self.let_in().await;
+        }
+        was_asked
+    }
+
+    /// Admits all workers that have sent their keys, once no request is pending.
+    async fn let_in(&mut self) {
+        let Some(ready) = self.introductions.take_ready() else { return };
+        self.timers.retain(|(_, token)| *token != Token::Introductions);
+        if !ready.is_empty() {
+            self.machine.gather();
+            for worker in ready {
+                self.handle(Event::Joined { worker }).await;
+            }
+            self.handle(Event::Gathered).await;
+        }
+    }
+
+    fn turn_away(&mut self, worker: &str, why: String) {
+        tracing::warn!(worker, run = self.shared.id, "cannot take part: {why}");
+        self.display.note_unfit(worker, Some(why));
+        self.flush();
+    }
+}
