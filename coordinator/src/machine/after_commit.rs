@@ -63,7 +63,7 @@ impl Machine {
     }
 
     /// Stops waiting for the report of a disconnected worker.
-    fn evaluate_without(&mut self, worker: &str, out: &mut Vec<Action>) {
+    pub(super) fn evaluate_without(&mut self, worker: &str, out: &mut Vec<Action>) {
         if self.phase == Phase::Evaluating && self.evaluation.awaiting.remove(worker) {
             self.close_evaluation(out);
         }

@@ -62,7 +62,9 @@ pub(super) fn unjudged(spec: &RunSpec, host: &dyn ModelHost) -> Option<String> {
     let workers = workers_may(spec).then(|| "set `federated = true` under [evaluation]".to_owned());
     let ways: Vec<String> = workers.into_iter().chain(own).collect();
     let advice = if ways.is_empty() { String::new() } else { format!("; {}", ways.join(", or ")) };
-    Some(format!("this run's model will not be evaluated: {why}, and federated evaluation is off{advice}"))
+    Some(format!(
+        "this run's model will not be evaluated: {why}, and workers are not asked to evaluate it{advice}"
+    ))
 }
 
 /// Returns the best round, and the run's record as it was after that round. `record` comes from the store and
@@ -138,7 +140,10 @@ mod tests {
             "{note}"
         );
         let note = unjudged(&spec("[secure]\n"), &Data(false)).unwrap();
-        assert!(note.ends_with("does not query model providers, and federated evaluation is off"), "{note}");
+        assert!(
+            note.ends_with("does not query model providers, and workers are not asked to evaluate it"),
+            "{note}"
+        );
         let refused = check(&spec("[evaluation]\nbest='accuracy'\n"), &Data(false)).unwrap_err();
         assert!(
             refused.message().contains("does not query model providers; let workers evaluate"),

@@ -124,7 +124,8 @@ impl Round {
 
 #[test]
 fn each_run_selects_its_mode() {
-    let local_dp = CENTRAL_DP.replace("central_gaussian", "local_gaussian");
+    let local_dp =
+        CENTRAL_DP.replace("central_gaussian", "local_gaussian").replace("zero_out", "replace_one");
     let secure_dp = format!("[secure]\n{CENTRAL_DP}");
     for (sections, expected) in [
         ("", "Mean"),
