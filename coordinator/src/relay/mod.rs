@@ -186,8 +186,7 @@ impl Relay {
         let opened = spec.and_then(|spec| {
             RunHandle::of_relay(order, spec, &self.parts.config)
                 .inspect_err(|error| {
-                    tracing::warn!(run = order.run, %error, "cannot sum this run's updates; \
-                    forwarding them one by one")
+                    tracing::warn!(run = order.run, %error, "cannot sum updates; forwarding them one by one");
                 })
                 .ok()
         });

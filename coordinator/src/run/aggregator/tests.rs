@@ -124,8 +124,10 @@ impl Round {
 
 #[test]
 fn each_run_selects_its_mode() {
-    let local_dp =
-        CENTRAL_DP.replace("central_gaussian", "local_gaussian").replace("zero_out", "replace_one");
+    let local_dp = CENTRAL_DP
+        .replace("central_gaussian", "local_gaussian")
+        .replace("zero_out", "replace_one")
+        .replace("population=4\n", "");
     let secure_dp = format!("[secure]\n{CENTRAL_DP}");
     for (sections, expected) in [
         ("", "Mean"),
