@@ -1,4 +1,5 @@
-//! `starling audit`: who did what, checked: each line of the log carries the digest of the line before.
+//! `starling audit`: prints the audit log and verifies its hash chain. Each entry contains the digest of the
+//! previous one.
 
 use crate::{
     client::{Operator, Remote},
@@ -9,18 +10,20 @@ use coordinator::access::audit::{Entry, digest};
 use proto::v1::AuditEntry;
 use serde_json::{Value, json};
 
-/// Prints the audit log; JSON: one object a line, with sequence, time_ms, who, address, action, subject,
-/// outcome, previous, digest.
+/// Prints the audit log and verifies its hash chain.
+///
+/// JSON fields (one object per entry): sequence, time_ms, who, address, action, subject, outcome, previous,
+/// digest.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Starts at this entry
+    /// Sequence number of the first entry to print
     #[arg(long, value_name = "SEQUENCE", default_value_t = 0)]
     from: u64,
     #[command(flatten)]
     remote: Remote,
 }
 
-/// Prints the log.
+/// Runs `starling audit`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     life::runtime()?.block_on(async {
         let mut operator = Operator::connect(&args.remote.target).await?;
@@ -35,10 +38,10 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// Whether a line follows the one before, unchanged.
+/// Verifies that `entry` is unmodified and directly follows `before`.
 fn check(before: Option<&AuditEntry>, entry: &AuditEntry, from: u64) -> Result<(), Failure> {
     let damaged = |why: &str| {
-        let text = format!("audit log, entry {}: {why}; somebody changed the store", entry.sequence);
+        let text = format!("audit log, entry {}: {why}; the store has been modified", entry.sequence);
         Err(Failure::new(Code::Data, text))
     };
     let expected = before.map_or(from, |before| before.sequence + 1);
@@ -49,7 +52,7 @@ fn check(before: Option<&AuditEntry>, entry: &AuditEntry, from: u64) -> Result<(
         return damaged("it cannot be read");
     };
     if digest(&entry.body) != entry.digest || before.is_some_and(|before| parsed.previous != before.digest) {
-        return damaged("its digest is not the one that the log carries");
+        return damaged("its digest does not match the hash chain");
     }
     Ok(())
 }

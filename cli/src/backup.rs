@@ -1,7 +1,7 @@
-//! `starling backup`: a copy of all that a working coordinator keeps.
+//! `starling backup`: copies the state of a running coordinator.
 //!
-//! Vectors are named by their content, so that only new ones travel. The database comes last and is renamed into its
-//! place: an interrupted backup leaves the one before.
+//! Vectors are content-addressed, so only new ones are transferred. The database is transferred last and
+//! renamed into place, so an interrupted backup leaves the previous one intact.
 
 use crate::{
     client::{Operator, Remote},
@@ -25,22 +25,24 @@ use tonic::Streaming;
 
 const DATABASE: &str = "starling.redb";
 
-/// Copies all that a coordinator keeps, while it works
+/// Backs up the state of a running coordinator.
 ///
-/// The copy is a data directory: a coordinator with it as `data_dir` goes on from there. A second backup to the same
-/// folder fetches what is new. It holds models and the digests of tokens, so keep it as you keep the original. Files
-/// of a working coordinator must not be copied by other means, unless by a snapshot of the whole volume. JSON: an
-/// object with folder, runs, vectors, new_vectors, bytes.
+/// The backup is a data directory. To restore it, start a coordinator with the backup as `data_dir`. Later
+/// backups to the same folder are incremental. A backup contains models and token digests, so protect it like
+/// the original. Do not copy a running coordinator's files in any other way, except with a snapshot of the
+/// whole volume.
+///
+/// JSON fields: folder, runs, vectors, new_vectors, bytes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The folder of the copy; made if there is none
+    /// Backup folder, created if it does not exist
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
     #[command(flatten)]
     remote: Remote,
 }
 
-/// Makes or renews the copy.
+/// Creates or updates the backup.
 pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
     let vectors = args.to.join("vectors");
     let database = args.to.join(DATABASE);
@@ -63,7 +65,7 @@ pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
     let mut parts = operator.back_up(request).await?;
     let mut copy = Copy { folder: &args.to, file: None, needed: BTreeSet::new(), runs: 0, new: 0, bytes: 0 };
     while !copy.take(next(&operator, &mut parts).await?).map_err(failed)? {}
-    // Only now nobody needs them.
+    // Old vectors can only be removed once the new database is in place.
     for digest in known.difference(&copy.needed) {
         fs::remove_file(vectors.join(digest.to_string())).map_err(failed)?;
     }
@@ -75,8 +77,8 @@ pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
     }
     let size = table::bytes(bytes);
     output::line(format!(
-        "{} and {}, {new} of them new, in {} ({size} fetched); a coordinator with it as `data_dir` \
-         goes on from there",
+        "{} and {}, {new} of them new, in {} ({size} fetched); to restore, start a coordinator with this \
+         folder as `data_dir`",
         table::things(runs as usize, "run"),
         table::things(needed.len(), "vector"),
         args.to.display()
@@ -86,10 +88,16 @@ pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
 async fn next(operator: &Operator, parts: &mut Streaming<BackupPart>) -> Result<Body, Failure> {
     let part = parts.message().await.map_err(|status| operator.failure(&status))?;
     let body = part.and_then(|part| part.body);
-    body.ok_or_else(|| Failure::new(Code::Unavailable, "the coordinator ended before the backup was whole"))
+    body.ok_or_else(|| {
+        Failure::new(
+            Code::Unavailable,
+            "the coordinator closed the connection before the \
+        backup was complete",
+        )
+    })
 }
 
-/// The vectors that a folder has. Half written ones have other names.
+/// Returns the digests of the complete vectors in a folder. Partial files have other names and are skipped.
 fn digests(folder: &Path) -> io::Result<BTreeSet<Digest>> {
     let names = fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.file_name()));
     names
@@ -98,10 +106,10 @@ fn digests(folder: &Path) -> io::Result<BTreeSet<Digest>> {
         .collect()
 }
 
-/// A copy that is being written.
+/// A backup in progress.
 struct Copy<'a> {
     folder: &'a Path,
-    /// The file that is coming, and the digest of what is there of it.
+    /// The file being received, with the running hash of its contents.
     file: Option<(BackupFile, NamedTempFile, blake3::Hasher)>,
     needed: BTreeSet<Digest>,
     runs: u64,
@@ -110,7 +118,7 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Takes the next part; whether it was the last.
+    /// Writes the next part of the stream. Returns true if it was the last part.
     fn take(&mut self, part: Body) -> io::Result<bool> {
         match part {
             Body::Start(start) => {
@@ -126,8 +134,10 @@ impl Copy<'_> {
                     Some((file, NamedTempFile::with_suffix_in(".partial", to)?, blake3::Hasher::new()));
             }
             Body::Data(bytes) => {
-                let (_, to, hasher) =
-                    self.file.as_mut().ok_or_else(|| io::Error::other("data of no file"))?;
+                let (_, to, hasher) = self
+                    .file
+                    .as_mut()
+                    .ok_or_else(|| io::Error::other("received data before a file header"))?;
                 hasher.update(&bytes);
                 self.bytes += bytes.len() as u64;
                 to.write_all(&bytes)?;
@@ -140,19 +150,19 @@ impl Copy<'_> {
         Ok(false)
     }
 
-    /// Puts the file that has come into its place.
+    /// Verifies the received file and renames it into place.
     fn finish(&mut self) -> io::Result<()> {
         let Some((BackupFile { name, length }, file, hasher)) = self.file.take() else { return Ok(()) };
         let folder = file.path().parent().unwrap_or(self.folder).to_owned();
         if file.as_file().metadata()?.len() != length {
-            return Err(io::Error::other(format!("{name} is not whole")));
+            return Err(io::Error::other(format!("{name} is incomplete")));
         }
         if name != DATABASE {
-            // Also keeps a name from leading out of the folder.
+            // Parsing the name as a digest also prevents path traversal.
             let digest: Digest = name.parse().map_err(io::Error::other)?;
             if digest.0 != *hasher.finalize().as_bytes() {
                 output::note(format!(
-                    "vector {digest} is damaged at the coordinator: its run is not whole in the copy"
+                    "vector {digest} is damaged at the coordinator: its run is incomplete in the backup"
                 ));
                 return Ok(());
             }

@@ -1,5 +1,5 @@
-//! Asking a coordinator: one connection, as somebody, deadlines on every call, and errors that say what
-//! to check.
+//! The operator's client for a coordinator: one authenticated connection, a deadline on every call, and
+//! actionable error messages.
 
 use crate::{
     exit::{Code, Failure, chain},
@@ -20,32 +20,32 @@ use std::{
 use tonic::{Request, Status, transport::Channel};
 use worker::{access::Route, config::is_loopback};
 
-/// A coordinator may need so long to write a model of many gigabytes.
+/// Timeout for calls in which the coordinator may write a model of many gigabytes.
 const WRITING: Duration = Duration::from_mins(10);
 
-/// Address of a coordinator when nobody gives one.
+/// The default coordinator address.
 pub(crate) const DEFAULT_URL: &str = "https://127.0.0.1:7077";
 
-/// Address of a coordinator, and the identity that asks it.
+/// The address of a coordinator and the identity to authenticate with.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Target {
-    /// The coordinator; http:// if it serves plaintext
+    /// Coordinator URL; use http:// if it serves plaintext
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = DEFAULT_URL)]
     pub(crate) coordinator: String,
     /// Your key and certificate, from `starling ca init` or `starling identity enrol`
     #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
     pub(crate) identity: Option<PathBuf>,
-    /// Asks without encryption over a network that others can reach
+    /// Allows an unencrypted connection to a host other than loopback
     #[arg(long)]
     pub(crate) insecure: bool,
 }
 
-/// Flags of every command that asks a coordinator.
+/// Flags shared by all commands that call a coordinator.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Remote {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Prints JSON instead of text: one object, or one a line
+    /// Prints JSON instead of text, one object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Operator {
 }
 
 impl Target {
-    /// How the coordinator is reached, and what is shown to it.
+    /// Returns the route to the coordinator and, with TLS, the identity to present.
     pub(crate) fn route(&self) -> Result<(Route, Option<Held>), Failure> {
         let url = &self.coordinator;
         let wrong = |why: &str| Failure::usage(format!("--coordinator {url}: {why}"));
@@ -69,7 +69,7 @@ impl Target {
                 Ok((Route::plain(url, Arc::new(Outward::from_environment())), None))
             }
             Some(("http", _)) => Err(wrong(
-                "without encryption everyone on the way could read and change models; expected \
+                "without encryption anyone on the network path could read and change models; expected \
                  https://HOST:PORT, or --insecure on a network that you trust",
             )),
             Some(("https", _)) => {
@@ -85,9 +85,9 @@ impl Target {
     fn held(&self) -> Result<Held, Failure> {
         let Some(file) = &self.identity else {
             return Err(Failure::usage(format!(
-                "{} wants to know who asks: give --identity FILE or STARLING_IDENTITY (`starling ca init` \
-                 writes the first operator's, `starling identity enrol` gets others; a coordinator that \
-                 serves plaintext is asked with http://)",
+                "{} requires a client certificate: pass --identity FILE or STARLING_IDENTITY (`starling ca init` \
+                 creates the first operator's, `starling identity enrol` obtains others; use http:// for \
+                 a coordinator that serves plaintext)",
                 self.coordinator
             )));
         };
@@ -98,8 +98,8 @@ impl Target {
         let ended = bundle.identity().not_after;
         if ended <= now {
             let text = format!(
-                "--identity {}: the certificate ended at {}; enrol again with a token of another operator, or \
-                 let `starling ca operator` make one where the authority lies",
+                "--identity {}: the certificate expired at {}; enrol again with a token from another \
+                 operator, or run `starling ca operator` on the machine that holds the authority",
                 file.display(),
                 crate::table::instant(ended)
             );
@@ -110,7 +110,7 @@ impl Target {
 }
 
 impl Operator {
-    /// Connects within 5 s.
+    /// Connects to the coordinator, with a timeout of 5 s.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
         let url = &target.coordinator;
         let (route, held) = target.route()?;
@@ -131,18 +131,18 @@ impl Operator {
         Ok(Self { client, access, url: url.clone() })
     }
 
-    /// Explains a failed call to the person who made it.
+    /// Converts a gRPC status into a user-facing error.
     pub(crate) fn failure(&self, status: &Status) -> Failure {
         failure(&self.url, status)
     }
 
-    /// Explains a failed call as `failure` does; an unknown run is answered with the known ones.
+    /// Like `failure`, but lists the known runs if `run` does not exist.
     pub(crate) async fn run_failure(&mut self, run: &str, status: &Status) -> Failure {
         if status.code() != tonic::Code::NotFound {
             return self.failure(status);
         }
         match self.runs().await {
-            // Something else was not found.
+            // The run exists, so the status refers to something else.
             Ok(runs) if runs.iter().any(|known| known.id == run || known.name == run) => self.failure(status),
             Ok(runs) => Failure::new(Code::NotFound, unknown_run(run, &runs)),
             Err(failure) => failure,
@@ -154,7 +154,8 @@ impl Operator {
         reply.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    /// Submits a run that begins with given weights. Large ones are written to disk before the answer.
+    /// Submits a run with given initial weights. The coordinator writes large weights to disk before it
+    /// replies.
     pub(crate) async fn submit_from(
         &mut self,
         spec: String,
@@ -170,7 +171,7 @@ impl Operator {
         }
     }
 
-    /// The parts of a copy of all that the coordinator keeps.
+    /// Requests a backup of the coordinator's state as a stream of parts.
     pub(crate) async fn back_up(
         &mut self,
         request: v1::BackupRequest,
@@ -212,14 +213,14 @@ impl Operator {
         }
     }
 
-    /// Trains a run again without a worker, or tells what that would mean.
+    /// Retrains a run without one worker (unlearning), or reports the plan in a dry run.
     pub(crate) async fn forget(
         &mut self,
         request: v1::ForgetWorkerRequest,
     ) -> Result<v1::Retraining, Failure> {
         let run = request.run.clone();
         let mut request = call(request);
-        // Large models are written to disk before the answer.
+        // The coordinator writes large models to disk before it replies.
         request.set_timeout(WRITING);
         match self.client.forget_worker(request).await {
             Ok(reply) => Ok(reply.into_inner()),
@@ -298,7 +299,7 @@ impl Operator {
     }
 }
 
-/// Explains a failed call to the person who made it.
+/// Converts a gRPC status into a user-facing error with the matching exit code.
 pub(crate) fn failure(url: &str, status: &Status) -> Failure {
     use tonic::Code as Grpc;
     let text = status.message();
@@ -320,7 +321,7 @@ pub(crate) fn failure(url: &str, status: &Status) -> Failure {
     }
 }
 
-/// A unary request with the deadline of the wire.
+/// Wraps a message in a unary request with the protocol's standard deadline.
 fn call<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limits::CALL);
@@ -340,7 +341,8 @@ fn unknown_run(run: &str, runs: &[v1::RunSummary]) -> String {
 fn unreachable(url: &str, why: &str) -> Failure {
     let text = format!(
         "no coordinator answers at {url} ({why}); check that `starling coordinator` is running there, that \
-         host and port are right (--coordinator or STARLING_COORDINATOR), and that no firewall is between"
+         host and port are right (--coordinator or STARLING_COORDINATOR), and that no firewall blocks the \
+         connection"
     );
     Failure::new(Code::Unavailable, text)
 }

@@ -1,57 +1,59 @@
-//! `starling compare`: several runs beside each other, seeds of the same settings taken together.
+//! `starling compare`: compares runs in a table, aggregating over seeds.
 
 use crate::{exit::Failure, output};
 use experiments::compare::{AccuracyCurve, Comparison, Question, csv, svg};
 use std::path::PathBuf;
 
-/// Compares finished simulations, demos and sweeps: accuracy and other metrics, rounds and bytes to a target, mean ± sd
-/// over seeds.
+/// Compares the results of simulations, sweeps and demos.
 ///
-/// Runs that differ in nothing but their seed are one row; runs on other data are another. A seed counts once. A folder
-/// may hold many runs. Of a run without a coordinator the accuracy is the mean over its peers, the bytes are what all of
-/// them sent. With --against each row is held against one of them, seed by seed: p is the chance of a difference so large
-/// if both were equally good, corrected for the number of rows.
+/// Shows accuracy and other metrics, and the rounds and bytes needed to reach a target, as mean ± standard
+/// deviation over seeds. Runs that differ only in their seed form one row, and each seed is counted once.
+/// Runs on different data form separate rows. A folder may contain many runs. For decentralised runs,
+/// accuracy is the mean over peers and bytes are the total sent by all peers.
 ///
-/// JSON: an array, one object for each row, with label, seeds, and for final_accuracy, best_accuracy,
-/// federated_accuracy (the shared model on what clients hold out), personal_accuracy (their own models there),
-/// rounds_to_target, bytes_to_target, seconds_to_target (virtual seconds of a simulation), at_equal_rounds and
-/// at_equal_bytes an object with mean, sd (null for one seed) and n (seeds that have a value), metrics (such an object for
-/// each metric that was measured), values (for each metric a list in the order of seeds), against (null, or label,
-/// metric, difference and p), theory (null with a coordinator: topology, nodes, gap, topology_factor, doubling,
-/// stability_term), and folders.
+/// With --against, each row is compared with a baseline in a test paired by seed. The p-value is corrected
+/// for the number of rows.
+///
+/// JSON fields (an array with one object per row): label, seeds, final_accuracy, best_accuracy,
+/// federated_accuracy (global model on the clients' held-out data), personal_accuracy (personalised models on
+/// the same data), rounds_to_target, bytes_to_target, seconds_to_target (virtual time in a simulation),
+/// at_equal_rounds, at_equal_bytes, metrics (one summary per metric), values (one list per metric, in seed
+/// order), against (null, or label, metric, difference, p), theory (null for federated runs, or topology,
+/// nodes, gap, topology_factor, doubling, stability_term), folders. The accuracies and the to_target and
+/// at_equal fields are summaries with mean, sd (null for one seed) and n (seeds that have a value).
 #[derive(Debug, clap::Args)]
 #[allow(clippy::struct_excessive_bools, reason = "flags are booleans")]
 pub(crate) struct Args {
-    /// Folders that simulations, sweeps or demos wrote
+    /// Output folders of simulations, sweeps or demos
     #[arg(required = true, value_name = "OUT")]
     folders: Vec<PathBuf>,
-    /// Accuracy to be reached, e.g. 0.8
+    /// Target accuracy, e.g. 0.8
     #[arg(long, value_name = "SHARE", value_parser = share)]
     target: Option<f64>,
-    /// Final values are means of so many last evaluated rounds
+    /// Averages final values over the last N evaluated rounds
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     last: u32,
-    /// Shows these metrics only, e.g. final_accuracy,mae; the first is what --against looks at
+    /// Shows only these metrics, e.g. final_accuracy,mae; --against tests the first
     #[arg(long = "metric", value_name = "NAME,…", value_delimiter = ',')]
     metrics: Vec<String>,
-    /// Shows accuracy, or error, for the tenth of the clients that fares worst
+    /// Shows the accuracy or error of the worst 10 % of clients
     #[arg(long)]
     worst: bool,
-    /// Holds all rows against this one, seed by seed: its label, settings such as 'local.lr=0.1 local.batch=10', or a folder of its runs
+    /// Baseline for paired tests: a row's label, settings such as 'local.lr=0.1 local.batch=10', or a folder
+    /// of runs
     #[arg(long, value_name = "RUN")]
     against: Option<String>,
-    /// Compares after as many rounds, and as many bytes, as the shortest run has, and says what theory
-    /// predicts of graphs against a coordinator
+    /// Also compares at the round count and byte count of the shortest run, and shows theoretical predictions
+    /// for each topology relative to a coordinator
     #[arg(long)]
     equal: bool,
-    /// Draws accuracy over rounds into this file (SVG); of runs that predict a number, their first metric
+    /// Plots accuracy by round to this SVG file; regression runs plot their first metric
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// Accuracy that is drawn: that of the model on the held-out set, of the shared model on what clients
-    /// hold out, or of the clients' own models there
+    /// Accuracy to plot
     #[arg(long, value_enum, value_name = "WHAT", default_value = "held-out", requires = "plot")]
     of: What,
-    /// Form of the table; csv has a line for each seed, with all settings that differ
+    /// Table format; csv has one row per seed, with all settings that differ
     #[arg(long, value_enum, value_name = "FORMAT", default_value = "text", conflicts_with = "json")]
     format: Format,
     /// Prints JSON instead of text
@@ -59,28 +61,28 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Form of the table.
+/// Output format of the comparison table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Format {
-    /// Columns for a terminal
+    /// Aligned columns for a terminal
     Text,
-    /// Values for pandas and spreadsheets
+    /// Comma-separated values for pandas and spreadsheets
     Csv,
-    /// Table for a paper, with the package booktabs
+    /// LaTeX table that uses the booktabs package
     Latex,
-    /// Table for GitHub and notebooks
+    /// Markdown table
     Markdown,
 }
 
 fn share(text: &str) -> Result<f64, String> {
     let share = text.parse::<f64>().ok().filter(|share| *share > 0.0 && *share <= 1.0);
-    share.ok_or_else(|| format!("`{text}`: expected a share above 0 and at most 1, e.g. 0.8"))
+    share.ok_or_else(|| format!("`{text}`: expected a fraction above 0 and at most 1, e.g. 0.8"))
 }
 
-/// Compares.
+/// Runs `starling compare`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if args.equal && args.format != Format::Text {
-        return Err(Failure::usage("--equal: its table is text, expected no --format beside it"));
+        return Err(Failure::usage("--equal only supports text output; remove --format"));
     }
     if let Some(file) = &args.plot {
         output::warn_of_ending(file, "SVG", &["pdf", "png", "jpg", "jpeg", "eps"]);
@@ -111,14 +113,14 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if args.equal { output::line(format!("\n{}", compared.equal())) } else { Ok(()) }
 }
 
-/// Model and data whose accuracy is drawn.
+/// The model and data set whose accuracy is plotted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum What {
-    /// The model's, on the held-out set.
+    /// Global model on the held-out set
     HeldOut,
-    /// The shared model's, on what clients hold out.
+    /// Global model on the clients' held-out data
     Clients,
-    /// The clients' own models', there.
+    /// Personalised models on the clients' held-out data
     Personal,
 }
 

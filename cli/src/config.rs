@@ -1,8 +1,7 @@
-//! Configuration in layers: the file, then the environment, then flags; each later one wins.
+//! Layered configuration. Flags override environment variables, which override the file.
 //!
-//! A key that nothing reads is an error, wherever it comes from, because a misspelt key that is
-//! silently ignored is found weeks later. The message says where the key stands and which known one
-//! is nearest.
+//! An unknown key is an error in every layer, because a silently ignored typo can go unnoticed for weeks. The
+//! error names the key's source and suggests the closest known key.
 
 use crate::exit::Failure;
 use figment::{
@@ -18,7 +17,7 @@ use std::path::Path;
 /// Prefix of environment variables; `__` also separates the parts of a key.
 pub(crate) const ENV_PREFIX: &str = "STARLING__";
 
-/// The text of a file, which figment reads in UTF-8 alone.
+/// A figment provider for already decoded file contents, because figment itself only reads UTF-8.
 struct FileText<'a> {
     file: &'a Path,
     text: String,
@@ -30,23 +29,23 @@ impl Provider for FileText<'_> {
     }
 
     fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
-        // With the parser of run files: figment would bring one of its own.
+        // Use the same TOML parser as for run files, to avoid depending on figment's.
         let keys: Dict = toml::from_str(&self.text).map_err(|error| error.to_string())?;
         Ok(Profile::Default.collect(keys))
     }
 }
 
-/// The layers of one configuration.
+/// The merged layers of a configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Layers(Figment);
 
 impl Layers {
-    /// The file, then the environment. The file must exist.
+    /// Reads the file, which must exist, and overlays the environment.
     pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
         Self::with_environment(file, Env::prefixed(ENV_PREFIX).split("__"))
     }
 
-    /// The environment alone.
+    /// Reads the configuration from environment variables only.
     pub(crate) fn without_file() -> Self {
         Self(Figment::from(Env::prefixed(ENV_PREFIX).split("__")))
     }
@@ -56,7 +55,7 @@ impl Layers {
         Ok(Self(Figment::from(FileText { file, text }).merge(environment)))
     }
 
-    /// A flag, if it was given.
+    /// Overrides `key` with a flag's value, if the flag was given.
     pub(crate) fn flag<T: Serialize>(self, key: &str, value: Option<T>) -> Self {
         match value {
             Some(value) => Self(self.0.merge(Serialized::default(key, value))),
@@ -64,13 +63,13 @@ impl Layers {
         }
     }
 
-    /// Everything as `T`, which must refuse unknown keys.
+    /// Deserialises the configuration into `T`, which must deny unknown fields.
     pub(crate) fn extract<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         self.0.extract().map_err(|error| self.failure(error, &[]))
     }
 
-    /// The keys `own` as `A`, all others as `B`, which both must refuse unknown keys: serde cannot
-    /// flatten one such struct into another.
+    /// Deserialises the keys in `own` into `A` and all other keys into `B`. Both must deny unknown fields,
+    /// which rules out `#[serde(flatten)]`.
     pub(crate) fn extract_split<A, B>(&self, own: &[&'static str]) -> Result<(A, B), Failure>
     where
         A: DeserializeOwned,
@@ -79,13 +78,14 @@ impl Layers {
         let all: Dict = self.0.extract().map_err(|error| self.failure(error, own))?;
         let (first, second): (Dict, Dict) = all.into_iter().partition(|(key, _)| own.contains(&key.as_str()));
         let part = |dict: Dict| figment::value::Value::from(dict);
-        // Unknown keys end up here: they come first, because a misspelt key is missing too.
+        // Unknown keys end up in `B`. Report them first, because a misspelt key also causes a missing-key
+        // error.
         let b = part(second).deserialize().map_err(|error| self.failure(error, own))?;
         let a = part(first).deserialize().map_err(|error| self.failure(error, own))?;
         Ok((a, b))
     }
 
-    /// Every mistake in a configuration, in one sentence each.
+    /// Converts configuration errors into a failure with one line per error.
     fn failure(&self, error: figment::Error, also_known: &[&'static str]) -> Failure {
         let sentences: Vec<String> = error.into_iter().map(|one| self.sentence(&one, also_known)).collect();
         Failure::usage(sentences.join("\n       "))
@@ -122,10 +122,10 @@ impl Layers {
     }
 }
 
-/// Puts what serde expects into the words of a configuration file. `path`: the key at which it stands.
+/// Rephrases serde's expected type in TOML terms. `path` is the key with the wrong value.
 fn plainly(wanted: &str, path: &[&str]) -> String {
     match path {
-        // Each of these tables has a name above its `kind`, which is easily left out.
+        // These tables need a name level above `kind`, which users often forget.
         [parent, _] if wanted.contains("tagged enum") => {
             format!("a table with a name, such as `[{parent}.NAME]`")
         }
@@ -141,7 +141,7 @@ fn suggest(given: &str, known: &[&str]) -> String {
     }
 }
 
-/// The file, the variable or the flags that a value came from.
+/// Describes the source of a value: a file, an environment variable or the command line.
 fn origin(metadata: &Metadata, path: &[&str]) -> String {
     if let Some(file) = metadata.source.as_ref().and_then(|source| source.file_path()) {
         return file.display().to_string();

@@ -1,4 +1,4 @@
-//! `starling coordinator`: the life of the process, from its configuration to a clean end.
+//! `starling coordinator`: configures the coordinator process, runs it and shuts it down cleanly.
 
 use crate::{
     config::Layers,
@@ -16,34 +16,34 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use training::objective::Command;
 
-/// Runs a coordinator until SIGTERM or SIGINT.
+/// Runs a coordinator until it receives SIGTERM or SIGINT.
 ///
-/// Flags win over environment variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), those over the
-/// file.
+/// Flags override environment variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), which override the
+/// configuration file.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Configuration (TOML); deploy/samples/coordinator.toml explains every key
+    /// Configuration file (TOML); see deploy/samples/coordinator.toml
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Address to listen on; port 0 takes any free port
+    /// Address to listen on; port 0 selects a free port
     #[arg(long, value_name = "ADDR")]
     listen: Option<SocketAddr>,
-    /// Where runs and models are kept
+    /// Folder that stores runs and models
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Serves without encryption and without asking who calls; on 127.0.0.1 only
+    /// Serves without encryption or authentication; allowed on loopback only
     #[arg(long)]
     plaintext: bool,
-    /// With --plaintext: on an address that others can reach, too
+    /// Allows --plaintext on an address that other machines can reach
     #[arg(long)]
     insecure: bool,
-    /// Writes the address that is listened on to this file, once it is
+    /// Writes the bound address to this file once the coordinator is listening
     #[arg(long, value_name = "FILE")]
     address_file: Option<PathBuf>,
-    /// Serves a page for browsers, and metrics for Prometheus, on this address ([page] listen)
+    /// Serves the status page and Prometheus metrics on this address (`page.listen`)
     #[arg(long, value_name = "ADDR")]
     page: Option<SocketAddr>,
-    /// Writes the page's address to this file, once it is listened on
+    /// Writes the status page's bound address to this file once it is listening
     #[arg(long, value_name = "FILE")]
     page_address_file: Option<PathBuf>,
     #[command(flatten)]
@@ -52,23 +52,24 @@ pub(crate) struct Args {
     life: LifeArgs,
 }
 
-/// The keys of the file that are not the coordinator's own (`::coordinator::Config`).
+/// Process-level configuration keys. All other keys belong to `::coordinator::Config`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Settings {
     /// Address to listen on.
     pub(crate) listen: SocketAddr,
-    /// Serves without encryption and without asking who calls.
+    /// Serves without encryption or authentication. Default: false.
     pub(crate) plaintext: bool,
-    /// Must be true besides to do so on an address that others can reach.
+    /// Allows `plaintext` on an address that other machines can reach. Default: false.
     pub(crate) insecure: bool,
-    /// Threads of an evaluation on held-out data; 0: one for each core.
+    /// Number of threads for evaluation on held-out data. The default, 0, uses one per core.
     pub(crate) threads: usize,
-    /// Data sets with a held-out split on this machine.
+    /// Data sets on this machine whose held-out split is used for evaluation, by name.
     pub(crate) data: BTreeMap<String, Source>,
-    /// The shape of data sets that only workers have.
+    /// Input shapes of data sets that only the workers have, by name.
     pub(crate) shapes: BTreeMap<String, DataInfo>,
-    /// Processes that compute server steps which no formula says, by the name of the rule.
+    /// Commands that compute the server step of custom algorithms that cannot be expressed as formulas, by
+    /// algorithm name.
     pub(crate) rules: BTreeMap<String, Command>,
 }
 
@@ -93,16 +94,18 @@ impl Settings {
     pub(crate) fn check(&self, has_tls: bool) -> Result<(), Failure> {
         match (self.plaintext, has_tls) {
             (false, true) => Ok(()),
-            (true, true) => Err(Failure::usage("`plaintext` and [tls] exclude each other; leave one out")),
+            (true, true) => {
+                Err(Failure::usage("`plaintext` and [tls] exclude each other; remove one of them"))
+            }
             (false, false) => Err(Failure::usage(
                 "there is no [tls] section: make a certificate authority with `starling ca init --dir ca` and \
-                 name its file as `authority` under [tls], or serve in clear, to this machine alone, with \
+                 name its file as `authority` under [tls], or serve without encryption on loopback with \
                  `plaintext = true` or --plaintext",
             )),
             (true, false) if self.insecure || self.listen.ip().is_loopback() => Ok(()),
             (true, false) => Err(Failure::usage(format!(
-                "listen: {} can be reached from other machines, and `plaintext` is set: anyone on the way \
-                 could read and change models. Use [tls], listen on 127.0.0.1, or accept that with \
+                "listen: {} can be reached from other machines, and `plaintext` is set: anyone on the \
+                 network path could read and change models. Use [tls], listen on 127.0.0.1, or accept that with \
                  `insecure = true` or --insecure on a network that you trust",
                 self.listen
             ))),
@@ -110,7 +113,7 @@ impl Settings {
     }
 }
 
-/// All layers of a coordinator's configuration.
+/// Extracts and validates the coordinator's configuration.
 pub(crate) fn configure(layers: &Layers) -> Result<(Settings, ::coordinator::Config), Failure> {
     let (settings, config): (Settings, ::coordinator::Config) = layers.extract_split(OWN)?;
     let has_tls = config.tls.is_some();
@@ -119,8 +122,8 @@ pub(crate) fn configure(layers: &Layers) -> Result<(Settings, ::coordinator::Con
     Ok((settings, config))
 }
 
-/// A listener that tells systemd when the first connection is waited for: the store is open by then, and its runs are
-/// taken up.
+/// A listener that notifies systemd of readiness on the first `accept`. By then the store is open and its
+/// runs have been resumed.
 pub(crate) struct Announced {
     listener: TcpListener,
     is_told: bool,
@@ -143,7 +146,7 @@ impl Listen for Announced {
     }
 }
 
-/// Runs until told to stop.
+/// Runs the coordinator until it is asked to stop.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     log::init(&args.log)?;
     let layers = Layers::read(&args.config)?
@@ -154,7 +157,8 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         .flag("page.listen", args.page);
     let (settings, config) = configure(&layers)?;
     if settings.plaintext {
-        tracing::warn!(listen = %settings.listen, "plaintext: whoever reaches this address can read and change models");
+        tracing::warn!(listen = %settings.listen, "plaintext: anyone who can reach this address can read \
+            and change models");
     }
     let threads = match settings.threads {
         0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),

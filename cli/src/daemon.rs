@@ -1,4 +1,4 @@
-//! Arguments of the two processes that train, worker and peer.
+//! Arguments shared by the worker and peer daemons.
 
 use crate::{
     config::Layers,
@@ -10,17 +10,17 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Daemon {
-    /// Configuration (TOML); the file of this name in deploy/samples explains every key. A process that was started
-    /// by its model may do without
+    /// Configuration file (TOML); see worker.toml or peer.toml in deploy/samples. Optional if a training
+    /// script starts this process
     #[arg(long, value_name = "FILE", required_unless_present = "name")]
     config: Option<PathBuf>,
-    /// Its name, unique in the fleet or run
+    /// Name, unique within the federation or run
     #[arg(long)]
     name: Option<String>,
-    /// Where its state is kept between rounds
+    /// Folder that stores state between rounds
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
-    /// Threads that training may use; 0: one for each core
+    /// Number of training threads; 0 uses one per core
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
     #[command(flatten)]
@@ -30,7 +30,7 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Begins to log, and reads the layers of the configuration as far as these flags tell.
+    /// Initialises logging and reads the configuration, with these flags as overrides.
     pub(crate) fn layers(&self) -> Result<Layers, Failure> {
         log::init(&self.log)?;
         let layers =

@@ -1,4 +1,4 @@
-//! `starling data`: reads data as a run would, and says what was read.
+//! `starling data`: loads a data set as a run would and prints a summary.
 
 use crate::{
     exit::{Code, Failure},
@@ -11,27 +11,29 @@ use proto::spec::{DataSpec, schema::Size};
 use serde_json::{Map, json};
 use std::{path::PathBuf, time::Instant};
 
-/// Clients that are named.
+/// Maximum number of clients listed by name.
 const SHOWN: usize = 5;
 
-/// Reads data as a run would, and says what was read.
+/// Loads a data set as a run would and prints a summary.
 ///
-/// DATA is a table, a text, a folder of images, or any other data set that `simulate` takes. Nothing is trained or
-/// written. JSON: one object with name, line, notes, training and held_out (examples), clients (training examples of
-/// each natural client, or null), seconds, and digest if it was asked for.
+/// DATA is a table, a text file, an image folder or any other data set that `simulate` accepts. Nothing is
+/// trained or written.
+///
+/// JSON fields: name, line (the summary), notes, training and held_out (example counts), clients (training
+/// examples per natural client, or null), seconds, digest (with --digest).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A file or folder
+    /// Data file or folder
     data: PathBuf,
     #[command(flatten)]
     reading: Reading,
-    /// Rows and columns that images are scaled to, if they have several sizes
+    /// Height and width to resize images to, if their sizes differ
     #[arg(long, value_name = "PIXELS", value_parser = clap::value_parser!(u16).range(1..))]
     size: Option<u16>,
-    /// Characters in a sequence of text
+    /// Length of a text sequence in characters
     #[arg(long, value_name = "N", default_value_t = DataSpec::default().sequence)]
     sequence: usize,
-    /// Adds a digest, which is equal for equal data, however they are written
+    /// Adds a digest of the contents that does not depend on the file format
     #[arg(long)]
     digest: bool,
     /// Prints JSON instead of text
@@ -39,7 +41,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Reads.
+/// Runs `starling data`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let began = Instant::now();
     let path = args
@@ -75,7 +77,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     output::line(format!("{name}: {line}\n{}", table::pairs(&pairs)))
 }
 
-/// Natural clients with the number of their examples.
+/// Returns the name and example count of each natural client.
 fn clients(data: &Dataset) -> Option<Vec<(String, usize)>> {
     let Keys { names, of } = data.keys()?;
     let mut counts = vec![0; names.len()];

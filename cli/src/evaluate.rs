@@ -1,5 +1,4 @@
-//! `starling evaluate`: how good a saved model is: accuracy, calibration with its uncertainty, who is taken
-//! for whom.
+//! `starling evaluate`: reports a saved model's accuracy, calibration and confusion matrix.
 
 use crate::{
     exit::{Code, Failure},
@@ -27,48 +26,51 @@ use simulation::evaluation::{Assessment, Calibration, assess, auc, bins_for, cla
 use std::{ops::ControlFlow, path::PathBuf};
 use training::measure;
 
-/// Largest number of classes of which the whole confusion matrix is printed.
+/// Maximum number of classes for which the confusion matrix is printed.
 const SHOWN: usize = 20;
 
-/// Evaluates a saved model on data that it was not trained on: all rows of a new table, the held-out part of the table
-/// that it was trained on and of other data.
+/// Evaluates a saved model on data that it was not trained on.
 ///
-/// Prints accuracy, loss, the top-1-to-k calibration error (Sun et al. 2024: debiased, with a 95 % confidence
-/// interval), the confusion matrix, and for each class sensitivity, specificity, precision, F1 and the area under its
-/// ROC curve. A model that predicts a number has mean absolute error, root of the mean squared error and R² instead.
-/// JSON: one object with examples, accuracy, loss, calibration (top, bins, predictions, ece, low, high, calibrated,
-/// squared), recalls (share of right predictions of each class), confusion (classes, counts: row-major by label) and
-/// by_class (name, examples, sensitivity, specificity, precision, f1, auc); of a number examples, loss, mae, rmse, r2.
+/// Uses all rows of a new table, and the held-out split of the training table or of any other data set.
+///
+/// For classification, prints accuracy, loss, the debiased top-1-to-k calibration error with a 95 %
+/// confidence interval (Sun et al. 2024), the confusion matrix, and per-class sensitivity, specificity,
+/// precision, F1 and ROC AUC. For regression, prints mean absolute error, root mean squared error and R².
+///
+/// JSON fields for classification: examples, accuracy, loss, calibration (top, bins, predictions, ece, low,
+/// high, calibrated, squared), recalls (per class), confusion (classes, and counts in row-major order by
+/// label), by_class (name, examples, sensitivity, specificity, precision, f1, auc). For regression: examples,
+/// loss, mae, rmse, r2.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The model, as `run export`, demo or simulation wrote it
+    /// Model file from `run export`, `demo` or `simulate`
     #[arg(long, value_name = "FILE")]
     model: PathBuf,
-    /// The run file that it was trained by: names network and data set
+    /// Run file that the model was trained with, which defines the network and the data set
     #[arg(long, value_name = "FILE")]
     run: PathBuf,
-    /// A folder or file with the data; digits need none
+    /// Data file or folder; not needed for synthetic digits
     #[arg(long, value_name = "PATH")]
     data: Vec<DataArg>,
     #[command(flatten)]
     reading: Reading,
-    /// Procedural digits that were trained on
+    /// Number of synthetic digits that the model was trained on
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     examples: u32,
     #[command(flatten)]
     rows: Rows,
     #[command(flatten)]
     asked: AskedArgs,
-    /// Most likely classes whose probabilities are looked at, k
+    /// Number of most likely classes (k) included in the calibration error
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=100))]
     top: u16,
-    /// Threads; 0: one for each core
+    /// Number of threads; 0 uses one per core
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
-    /// Draws the confusion matrix as SVG
+    /// Plots the confusion matrix to this SVG file
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// Replaces the file of --plot
+    /// Overwrites the --plot file if it exists
     #[arg(long)]
     force: bool,
     /// Prints JSON instead of text
@@ -76,19 +78,19 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Examples that decide, if not those on which nothing was trained.
+/// Flags that select other examples than the default evaluation set.
 #[derive(Debug, clap::Args)]
 struct Rows {
     /// Evaluates on the training split
     #[arg(long)]
     training: bool,
-    /// Evaluates on every tenth row of a table, which training leaves out: for the table of one of several sites, by
-    /// which the model does not recognise it
+    /// Evaluates on the table's held-out split (every tenth row). Use this for one site's table from a
+    /// multi-site run, which the model does not recognise as training data
     #[arg(long, conflicts_with = "training")]
     held_out: bool,
 }
 
-/// Evaluates.
+/// Runs `starling evaluate`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if let Some(plot) = &args.plot {
         output::refuse_existing(plot, args.force)?;
@@ -96,8 +98,8 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let (_, mut spec) = read_spec(&args.run)?;
     if let ModelSpec::External(own) = &spec.model {
         let text = format!(
-            "model `{}` is one of your own, whose network this program does not have: read the file with \
-             `starling.torch.load` and judge the model in Python",
+            "model `{}` is a custom model, so starling does not have its network: load the file with \
+             `starling.torch.load` and evaluate the model in Python",
             own.name
         );
         return Err(Failure::usage(text));
@@ -110,7 +112,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if let Some(schema) = schema_of(&args.model, &bytes)? {
         spec.data.schema = Some(schema);
     } else if reads_text && spec.data.schema.is_none() {
-        // Whatever letters this text has.
+        // Use the fixed vocabulary, regardless of the characters in this text.
         spec.data.schema = Some(TextSchema::plain().into());
     }
     let mut library = Library::new(&args.data, args.examples, args.reading.keys()?, output::note);
@@ -141,7 +143,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     };
     if let Some(plot) = &args.plot {
         if classes.is_empty() {
-            return Err(Failure::usage(format!("--plot: a picture has room for {SHOWN} classes")));
+            return Err(Failure::usage(format!("--plot supports at most {SHOWN} classes")));
         }
         let names: Vec<String> = classes.iter().map(|class| class.name.clone()).collect();
         let drawn = confusion::svg(&spec.name, &names, &found.confusion.counts);
@@ -157,7 +159,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     output::line(text(&found, calibration, &classes))
 }
 
-/// The exact area under the ROC curve of each class; text has a class for each character, and no areas.
+/// Returns the exact ROC AUC of each class. Text has one class per character and no AUC.
 fn areas(classes: usize, logits: &[f32], data: &Dataset) -> Vec<Option<f64>> {
     let labels = data.labels().unwrap_or_default();
     let area = |class: usize| {
@@ -169,12 +171,10 @@ fn areas(classes: usize, logits: &[f32], data: &Dataset) -> Vec<Option<f64>> {
     (0..classes).map(area).collect()
 }
 
-/// Judges a model that predicts a number.
+/// Evaluates a regression model and prints the results.
 fn numbers(args: &Args, model: &Model, w: &[f32], data: &Dataset) -> Result<(), Failure> {
     if args.plot.is_some() {
-        return Err(Failure::usage(
-            "--plot: the model predicts a number, which is never taken for another class",
-        ));
+        return Err(Failure::usage("--plot: a regression model has no confusion matrix"));
     }
     let found = measure(model, data, w, &mut |_| ControlFlow::Continue(())).map_err(Failure::internal)?;
     let value = |name: &str| found.metrics.value(name);
@@ -199,7 +199,7 @@ fn text(found: &Assessment, calibration: Option<Calibration>, classes: &[Class])
     let shown = |c: Calibration| {
         let verdict = if c.calibrated { "; no evidence against calibration" } else { "" };
         let Calibration { top, ece, low, high, .. } = c;
-        format!("{ece:.4} (95 %: {low:.4} to {high:.4}{verdict}), top {top}, {} parts an axis", c.bins)
+        format!("{ece:.4} (95 %: {low:.4} to {high:.4}{verdict}), top {top}, {} bins per axis", c.bins)
     };
     let pairs = [
         ("predictions", found.predictions.to_string()),

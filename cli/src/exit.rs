@@ -1,15 +1,15 @@
-//! How a command ends: a closed list of exit codes, so that scripts can tell a wrong file from an
-//! absent coordinator from a run that failed.
+//! Exit codes and command errors. The fixed list of codes lets scripts distinguish an invalid file from an
+//! unreachable coordinator or a failed run.
 
 use benchmarks::BenchmarkError;
 use experiments::ExperimentError;
 use std::{fmt, process::ExitCode};
 
-/// The list, as `starling --help` prints it.
+/// The list of exit codes in `starling --help`.
 pub(crate) const HELP: &str = "\
 Exit codes:
-    0  what was asked happened
-    1  it did not: the run failed or was cancelled, or its state does not allow the command
+    0  success
+    1  the run failed or was cancelled, or its state does not allow the command
     3  the run stopped because its privacy budget is spent; its model is saved
    64  wrong arguments, configuration or run file
    65  damaged data: a transferred model does not have its announced digest
@@ -17,34 +17,34 @@ Exit codes:
    69  the coordinator cannot be reached, or an address cannot be listened on
    70  an internal error, or a process that did not stop cleanly
    73  an output file exists already or cannot be written
-   75  the time limit came first: what was done is kept, and the same command goes on
-   77  the coordinator does not allow it: no certificate, an ended or revoked one, or another role
+   75  the time limit was reached; progress is saved, and the same command resumes
+   77  permission denied: the certificate is missing, expired or revoked, or has the wrong role
   130  interrupted";
 
-/// Why a command failed, as its exit code; after sysexits.h where that has a name for it.
+/// The exit code of a failed command. Values follow sysexits.h where it defines one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Code {
-    /// The command did not do what was asked.
+    /// The operation failed.
     Failed = 1,
-    /// The run's privacy budget is spent.
+    /// The run's privacy budget is exhausted.
     Exhausted = 3,
-    /// Arguments, configuration or run file (`EX_USAGE`).
+    /// Invalid arguments, configuration or run file (`EX_USAGE`).
     Usage = 64,
     /// Damaged data (`EX_DATAERR`).
     Data = 65,
     /// No such file, run or worker (`EX_NOINPUT`).
     NotFound = 66,
-    /// The coordinator or an address (`EX_UNAVAILABLE`).
+    /// The coordinator is unreachable, or an address cannot be bound (`EX_UNAVAILABLE`).
     Unavailable = 69,
-    /// A mistake of ours, or an unclean end (`EX_SOFTWARE`).
+    /// An internal error or an unclean shutdown (`EX_SOFTWARE`).
     Internal = 70,
-    /// An output file (`EX_CANTCREAT`).
+    /// An output file cannot be created (`EX_CANTCREAT`).
     Create = 73,
-    /// Time was too short; the same command goes on (`EX_TEMPFAIL`).
+    /// The time limit was reached. Repeating the command resumes the work (`EX_TEMPFAIL`).
     Unfinished = 75,
-    /// Not allowed (`EX_NOPERM`).
+    /// Permission denied (`EX_NOPERM`).
     Denied = 77,
-    /// SIGINT, as shells count it.
+    /// Interrupted. Shells use this code for SIGINT.
     Interrupted = 130,
 }
 
@@ -54,11 +54,11 @@ impl From<Code> for ExitCode {
     }
 }
 
-/// Message and exit code of a command that fails.
+/// The error message and exit code of a failed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: Code,
-    /// Empty: nobody is listening any more.
+    /// The error message. Empty if nothing should be printed, for example after a broken pipe.
     pub(crate) message: String,
 }
 
@@ -75,7 +75,7 @@ impl Failure {
         Self::new(Code::Internal, message)
     }
 
-    /// Prints the message and gives the exit code.
+    /// Prints the message and returns the exit code.
     pub(crate) fn report(self) -> ExitCode {
         if !self.message.is_empty() {
             use std::io::Write;
@@ -175,7 +175,8 @@ impl fmt::Display for Failure {
     }
 }
 
-/// An error and all that caused it, outermost first: tonic and hyper hide the cause in the source.
+/// Formats an error with all its sources, outermost first. Errors from tonic and hyper only name the cause in
+/// their source.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,5 +1,5 @@
-//! A coordinator and its workers as child processes on loopback: what the demo and the measurements
-//! stand on. Everything that they read and write lies in one folder, so that a person can look.
+//! Runs a coordinator and its workers as child processes on loopback, for the demo and the benchmarks. All
+//! their files are kept in one folder for inspection.
 
 use crate::{
     client::{Operator, Target},
@@ -18,23 +18,23 @@ use std::{
     time::Duration,
 };
 
-/// A coordinator that has not told its address after so long is stuck.
+/// Time allowed for the coordinator to write its address file.
 const START: Duration = Duration::from_secs(30);
 
 /// Processes to start, and their data.
 #[derive(Debug, Clone)]
 pub(crate) struct FleetPlan {
-    /// Folder for configurations, logs and state; exists.
+    /// An existing folder for configurations, logs and state.
     pub(crate) folder: PathBuf,
     /// Number of workers; at least 1.
     pub(crate) workers: usize,
-    /// The data set and its name; worker i gets part i of it.
+    /// The data set's name and source. Worker `i` gets shard `i`.
     pub(crate) data: (String, Source),
-    /// Whether everything is encrypted, and everybody has a certificate.
+    /// Whether to use mutual TLS.
     pub(crate) tls: bool,
 }
 
-/// Running processes; killed when dropped.
+/// A running coordinator and its workers. The processes are killed on drop.
 #[derive(Debug)]
 pub(crate) struct Fleet {
     coordinator: Process,
@@ -51,7 +51,7 @@ struct CoordinatorFile<'a> {
     tls: Option<coordinator::Tls>,
 }
 
-/// Seconds in which a worker of a demo must have enrolled.
+/// Validity of a worker's join token in seconds.
 const TOKEN_S: u64 = 3600;
 
 impl FleetPlan {
@@ -63,7 +63,7 @@ impl FleetPlan {
         self.folder.join(name)
     }
 
-    /// Configuration of the coordinator.
+    /// Returns the coordinator's configuration.
     fn coordinator_file(&self) -> CoordinatorFile<'_> {
         let tls = self.tls.then(|| coordinator::Tls::new(self.path("ca").join("authority.pem")));
         CoordinatorFile {
@@ -81,7 +81,7 @@ impl FleetPlan {
         Target { coordinator: format!("{scheme}://{address}"), identity, insecure: false }
     }
 
-    /// Configuration of worker `index`.
+    /// Returns the configuration of worker `index`.
     fn worker_file(&self, index: usize, url: &str) -> Result<worker::Config, Failure> {
         let name = loopback::name(index).parse().map_err(Failure::internal)?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -95,7 +95,7 @@ impl FleetPlan {
         })
     }
 
-    /// Starts a worker, with a token of its own if it must enrol.
+    /// Starts a worker. With TLS, the worker gets its own join token.
     async fn start_worker(
         &self,
         index: usize,
@@ -146,12 +146,12 @@ impl Fleet {
         Ok(Self { coordinator, workers, target })
     }
 
-    /// Address of the coordinator, and the identity for questions to it.
+    /// Returns the coordinator's address and the operator identity for calling it.
     pub(crate) fn target(&self) -> &Target {
         &self.target
     }
 
-    /// Shows a run's events to `each` until it ends, or until a process of the fleet ends by itself.
+    /// Passes a run's events to `each` until the run ends or a child process exits unexpectedly.
     pub(crate) async fn follow(
         &mut self,
         run: &str,
@@ -167,18 +167,18 @@ impl Fleet {
         }
     }
 
-    /// Largest resident memory so far, in bytes: of the coordinator, and of the largest worker.
+    /// Returns the peak resident memory of the coordinator and of the largest worker, in bytes.
     pub(crate) fn peak_memory(&self) -> (Option<u64>, Option<u64>) {
         let of = |process: &Process| process.id().and_then(crate::process::peak_memory);
         (of(&self.coordinator), self.workers.iter().filter_map(of).max())
     }
 
-    /// Process ids: the coordinator's, and the workers'.
+    /// Returns the process IDs of the coordinator and of the workers.
     pub(crate) fn ids(&self) -> (Option<u32>, Vec<u32>) {
         (self.coordinator.id(), self.workers.iter().filter_map(Process::id).collect())
     }
 
-    /// Stops the workers, then the coordinator; an error says who did not stop cleanly.
+    /// Stops the workers, then the coordinator. The error lists the processes that did not stop cleanly.
     pub(crate) async fn stop(self) -> Result<(), Failure> {
         self.workers.iter().for_each(Process::ask_to_stop);
         let mut failures = Vec::new();
@@ -204,7 +204,8 @@ fn remove_file(path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// The file appears whole, by a rename.
+/// Waits for an address file and returns its contents. The file is created by a rename, so it is never
+/// partial.
 pub(crate) async fn read_address(file: &Path) -> Result<String, Failure> {
     let wait = async {
         loop {

@@ -1,4 +1,4 @@
-//! `starling health`: the probe of a container or a script, where nothing else can ask.
+//! `starling health`: a gRPC health probe for containers and scripts.
 
 use crate::{
     exit::{Code, Failure, chain},
@@ -12,15 +12,17 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-/// Asks a coordinator or a worker whether it serves, at the address of its `health`
+/// Probes the health endpoint of a coordinator or worker.
 ///
-/// Ends with 0 if it does, with 1 if it does not, with 69 if nobody answers. JSON: an object with status.
+/// Exits with 0 if the process is serving, 1 if it is not, and 69 if it does not respond.
+///
+/// JSON fields: status.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// HOST:PORT, which speaks in clear
+    /// Plaintext health address (HOST:PORT), as set by `health` in the configuration
     #[arg(default_value = "127.0.0.1:7082")]
     address: String,
-    /// One of its services, such as `starling.v1.Fleet`
+    /// Service to check, such as `starling.v1.Fleet`
     #[arg(long, default_value = "")]
     service: String,
     /// Prints JSON instead of text
@@ -28,7 +30,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Asks once.
+/// Sends one health check and prints the status.
 pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
     let Args { address, service, json } = args;
     let wrong =
@@ -47,8 +49,9 @@ pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
         _ => Failure::new(
             Code::Unavailable,
             format!(
-                "{address} is open, but tells no health in clear: expected the address under `health` in the \
-                 configuration of the coordinator or worker; the port with TLS, which workers use, is another one"
+                "{address} is open, but is not a plaintext health endpoint: expected the address under \
+                 `health` in the \
+                 configuration of the coordinator or worker; it differs from the port with TLS that workers use"
             ),
         ),
     })?;
@@ -61,10 +64,10 @@ pub(crate) async fn main(args: &Args) -> Result<(), Failure> {
     if status == ServingStatus::Serving { Ok(()) } else { Err(Failure::new(Code::Failed, "")) }
 }
 
-/// Whether the call ended for want of time
+/// Returns true if the call timed out.
 ///
-/// tonic says `Cancelled` for a limit of its own and for a connection that was closed under the request, too, as a port
-/// with TLS does it.
+/// tonic reports `Cancelled` both for its own timeout and for a connection that closes during the request, as
+/// a TLS port does.
 fn ran_out(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {

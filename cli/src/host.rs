@@ -1,8 +1,8 @@
-//! Tells the coordinator what it needs of models: names, shapes and initial weights, and how good a model is
-//! on held-out data.
+//! Provides the coordinator with tensor names, shapes and initial weights, and evaluates models on held-out
+//! data.
 //!
-//! The coordinator itself knows vectors only; here the engine and the readers of data are lent
-//! to it. Data sets are loaded once and shared by all runs.
+//! The coordinator crate only handles flat vectors. This module connects it to the engine and the data
+//! loaders. Data sets are loaded once and shared by all runs.
 
 use ::coordinator::{Evaluation, HostError, HostedModel, Measured, ModelHost};
 use algorithms::own::ServerStep;
@@ -19,11 +19,11 @@ use training::{
     objective::{Command, ServerProcess},
 };
 
-/// Advice for a private run without a schema, whose workers are not asked for one.
+/// Advice for a private run without a schema. Private runs do not negotiate a schema with the workers.
 const PRIVATE_SCHEMA: &str = "A private run on tables needs `[data.schema]` in the run file: \
                               `starling schema TABLE --template >> run.toml` adds one to fill in";
 
-/// Data set name, characters in a sequence, schema of the run.
+/// A cache key: the data set name, the text sequence length and the run's schema.
 type Key = (String, usize, String);
 
 /// Opens and evaluates models with this machine's engine.
@@ -34,12 +34,13 @@ pub(crate) struct Host {
     threads: usize,
     infos: Mutex<BTreeMap<Key, DataInfo>>,
     held_out: Mutex<BTreeMap<Key, Arc<Dataset>>>,
-    /// Processes that compute server steps, by the name of the rule.
+    /// Subprocesses that compute server steps, by algorithm name.
     server_steps: BTreeMap<String, Arc<ServerProcess>>,
 }
 
 impl Host {
-    /// `sources`: data sets with a held-out split here; `shapes`: of data sets that only workers have.
+    /// Creates a host. `sources` are local data sets with a held-out split, and `shapes` describes data sets
+    /// that only workers have.
     pub(crate) fn new(
         sources: BTreeMap<String, Source>,
         shapes: BTreeMap<String, DataInfo>,
@@ -49,7 +50,7 @@ impl Host {
         Self { sources, shapes, threads, infos: Mutex::default(), held_out: Mutex::default(), server_steps }
     }
 
-    /// Lends these processes to runs whose server step no formula says.
+    /// Registers the commands that compute the server steps of custom algorithms without a formula.
     #[must_use]
     pub(crate) fn with_rules(mut self, rules: BTreeMap<String, Command>) -> Self {
         let process = |(name, command)| (name, Arc::new(ServerProcess::new(command)));
@@ -85,7 +86,7 @@ impl Host {
             return Ok(with_sequence(info, spec.data.sequence));
         }
         if let ModelSpec::Flat { .. } = spec.model {
-            // A bare vector has no input; any shape will do.
+            // A flat vector has no input, so any shape works.
             return Ok(DataInfo::Features { dimension: 1, classes: 2 });
         }
         let known: Vec<&str> = self.sources.keys().chain(self.shapes.keys()).map(String::as_str).collect();
@@ -128,7 +129,7 @@ impl ModelHost for Host {
     }
 
     fn can_evaluate(&self, spec: &RunSpec) -> bool {
-        // A coordinator asks no provider.
+        // The coordinator never queries a provider.
         spec.external().is_none() && spec.provider().is_none() && self.sources.contains_key(&spec.data.name)
     }
 
@@ -156,7 +157,7 @@ impl ModelHost for Host {
     }
 }
 
-/// Loads once; a failure is not remembered, so that a repaired file is found.
+/// Returns the cached value, loading it on first use. Errors are not cached, so a repaired file is picked up.
 fn cached<T: Clone>(
     cache: &Mutex<BTreeMap<Key, T>>,
     key: Key,
@@ -171,7 +172,7 @@ fn cached<T: Clone>(
     Ok(loaded)
 }
 
-/// The run decides the length of a text's sequences.
+/// Applies the run's sequence length to the shape of a text data set.
 fn with_sequence(info: &DataInfo, sequence: usize) -> DataInfo {
     match info {
         DataInfo::Text { vocabulary, .. } => DataInfo::Text { vocabulary: *vocabulary, sequence },

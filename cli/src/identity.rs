@@ -1,4 +1,4 @@
-//! `starling identity …`: who has a certificate, ending one, and getting one for a person.
+//! `starling identity`: lists, revokes, obtains and renews certificates.
 
 use crate::{
     client::{Operator, Remote},
@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-/// Lists and revokes certificates, or gets one with a token.
+/// Lists, revokes, obtains and renews certificates.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -23,50 +23,62 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Everybody who got a certificate from the coordinator, and unused tokens; JSON: one object a line,
-    /// with role, name, serial, not_after, revoked, connections, or token, role, name, expires, creator
+    /// Lists the certificates that the coordinator has issued, and unused tokens.
+    ///
+    /// JSON fields (one object per line) for a certificate: role, name, serial, not_after, revoked,
+    /// connections. For a token: token, role, name, expires, creator, uses.
     List {
         #[command(flatten)]
         remote: Remote,
     },
-    /// Ends all certificates of a holder and its connections, now; JSON: the holder as in `list`
+    /// Revokes all certificates of a holder and closes its connections immediately.
+    ///
+    /// JSON fields: role, name, serial, not_after, revoked, connections.
     Revoke {
-        /// worker, operator, observer or relay
+        /// Role of the holder: worker, operator, observer or relay
         role: Role,
         /// Name of the holder
         name: WorkerName,
         #[command(flatten)]
         remote: Remote,
     },
-    /// Gets a certificate with a token, for a person or a program that asks (workers enrol by
-    /// themselves); JSON: an object with role, name, not_after, file
+    /// Exchanges a join token for an operator or observer certificate.
+    ///
+    /// Workers enrol automatically and do not need this command.
+    ///
+    /// JSON fields: role, name, not_after, file.
     Enrol {
-        /// The join token; better given as STARLING__TOKEN
+        /// Join token; prefer the environment variable, which keeps it out of the process list
         #[arg(long, env = "STARLING__TOKEN", hide_env_values = true)]
         token: Token,
-        /// The name to have, if the token does not say
+        /// Name to enrol under, if the token does not specify one
         #[arg(long)]
         name: Option<WorkerName>,
-        /// The file to write
+        /// Identity file to write
         #[arg(long, value_name = "FILE")]
         to: PathBuf,
-        /// The coordinator
+        /// Coordinator URL
         #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", default_value = crate::client::DEFAULT_URL)]
         coordinator: String,
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
     },
-    /// Renews your own certificate now; commands do so by themselves when it ends soon, so this is for who only
-    /// reads, such as Prometheus; JSON: as for `enrol`
+    /// Renews your certificate now.
+    ///
+    /// Other commands renew a certificate automatically when it is close to expiry. Use this command for
+    /// certificates that only other programs use, such as Prometheus.
+    ///
+    /// JSON fields: role, name, not_after, file.
     Renew {
         #[command(flatten)]
         remote: Remote,
     },
-    /// Shows what a file of a key and a certificate says; JSON: an object with role, name, serial, issued,
-    /// not_after
+    /// Shows the details of an identity file.
+    ///
+    /// JSON fields: role, name, serial, issued, not_after.
     Show {
-        /// The file
+        /// Identity file with a key and a certificate
         file: PathBuf,
         /// Prints JSON instead of text
         #[arg(long)]
@@ -74,7 +86,7 @@ enum What {
     },
 }
 
-/// Does what was asked.
+/// Runs the selected `starling identity` subcommand.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     match args.what {
         What::Show { file, json } => show(&file, json),
@@ -86,7 +98,7 @@ pub(crate) fn main(args: Args) -> Result<(), Failure> {
                 return output::line(holder_json(&ended));
             }
             let cut = ended.connections;
-            output::line(format!("{role} {} is revoked; {cut} connections were ended", ended.name))
+            output::line(format!("{role} {} is revoked; {cut} connections were closed", ended.name))
         }),
         What::Renew { remote } => life::runtime()?.block_on(renew(&remote)),
         What::Enrol { token, name, to, coordinator, json } => {
@@ -161,7 +173,9 @@ async fn list(remote: &Remote) -> Result<(), Failure> {
     let mut rows: Vec<Vec<String>> = all.identities.iter().map(holder_row).collect();
     rows.extend(all.tokens.iter().map(token_row));
     if rows.is_empty() {
-        return output::line("nobody has enrolled yet; `starling token create` lets somebody join");
+        return output::line(
+            "no identities are enrolled yet; create a join token with `starling token create`",
+        );
     }
     output::line(table::table(&["role", "name", "state", "until", "connections", "serial"], &rows))
 }

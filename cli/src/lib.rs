@@ -1,7 +1,7 @@
-//! The command line: one file per subcommand, and what they share.
+//! The `starling` command line, with one module per subcommand and a few shared modules.
 //!
-//! Reading order: `exit` (how a command fails), `client` (how it asks a coordinator), `config` and
-//! `life` (what the long-lived processes have in common), then any subcommand.
+//! Start with `exit` (errors and exit codes), `client` (calls to a coordinator), and `config` and `life`
+//! (shared by the daemons). Then read any subcommand.
 
 mod audit;
 mod backup;
@@ -59,7 +59,7 @@ use std::process::ExitCode;
 /// The package version and the build identifier that `build.rs` computes.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("STARLING_BUILD_ID"), ")");
 
-/// Trains one model on many machines that keep their own data.
+/// Federated learning: trains one model across many machines that keep their data local.
 #[derive(Debug, Parser)]
 #[command(name = "starling", version = VERSION, max_term_width = 110, after_long_help = exit::HELP)]
 struct Cli {
@@ -69,7 +69,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    // Help texts stand on the arguments of each.
+    // Each command's help text is the doc comment of its argument type.
     Demo(Box<demo::Args>),
     Coordinator(coordinator::Args),
     Worker(worker::Args),
@@ -98,7 +98,7 @@ enum Command {
     Man(manual::Man),
 }
 
-/// Parses the arguments, does what they ask, and says how it went.
+/// Parses the command line, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     memory::settle();
     proto::build_info::set_version(VERSION);
@@ -106,7 +106,7 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             let code = if error.use_stderr() { Code::Usage.into() } else { ExitCode::SUCCESS };
-            // Nothing is left to do when not even the usage can be printed.
+            // If the usage cannot be printed, there is no other way to report the error.
             let _ = error.print();
             return code;
         }

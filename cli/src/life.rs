@@ -1,4 +1,4 @@
-//! The end of a long-lived process: a signal, a drain with a grace period, and whether it was clean.
+//! Process lifecycle: the async runtime, signal handling and graceful shutdown.
 
 use crate::{
     exit::{Code, Failure},
@@ -14,22 +14,21 @@ use std::{
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// A process that has not drained within this time is stuck: the coordinator itself gives connections
-/// 10 s.
+/// Time allowed for a graceful shutdown. It exceeds the 10 s that the coordinator gives its connections.
 const GRACE: Duration = Duration::from_secs(12);
 
-/// How a process is told to stop, besides signals.
+/// Flags for stopping a process by other means than signals.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct LifeArgs {
-    /// Stops when stdin is closed: for a process that must not outlive the one that started it
+    /// Stops when stdin is closed, so that the process does not outlive its parent
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
 }
 
-/// Runs `work` until it ends, or until a signal, and then gives it time to drain.
+/// Runs `work` until it finishes or a signal arrives, then gives it a grace period to drain.
 ///
-/// systemd hears meanwhile that the process is alive. `work` must watch `stop`. A second signal, or the end of the
-/// grace period, ends the process uncleanly.
+/// `work` must watch `stop`. The systemd watchdog is notified throughout. A second signal or the end of the
+/// grace period causes an unclean exit.
 pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
     args: LifeArgs,
     stop: CancellationToken,
@@ -67,7 +66,8 @@ pub(crate) async fn supervise<E: Into<Box<dyn Error>>>(
     Ok(())
 }
 
-/// Exit code of a daemon that ends by an error: a service manager starts it again, unless that would not help.
+/// Returns the exit code for a daemon's error. The code lets a service manager skip restarts that cannot
+/// help.
 fn code(error: &(dyn Error + 'static)) -> Code {
     match error.downcast_ref::<worker::WorkerError>() {
         Some(worker::WorkerError::Denied { .. }) => Code::Denied,
@@ -109,19 +109,20 @@ impl Signals {
     }
 }
 
-/// A thread of its own, because a pending read of tokio's stdin keeps its runtime from ending.
+/// Returns a receiver that completes when stdin closes. Uses a thread, because a pending read of tokio's
+/// stdin blocks runtime shutdown.
 fn stdin_closed() -> tokio::sync::oneshot::Receiver<()> {
     let (closed, receiver) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
-        // Whatever arrives is ignored; an error is an end too.
+        // Input is discarded, and a read error counts as end of file.
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         let _ = closed.send(());
     });
     receiver
 }
 
-/// Raises the limit on open files as far as this process may: each connection is one, and the usual soft
-/// limit of 1,024 is from a time of fewer. Gives the limit.
+/// Raises the soft limit on open files to the hard limit and returns it. Each connection needs a descriptor,
+/// so the usual 1,024 is too low.
 pub(crate) fn raise_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     if setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).is_err() {
@@ -130,7 +131,7 @@ pub(crate) fn raise_file_limit() -> u64 {
     limit.maximum.unwrap_or(u64::MAX)
 }
 
-/// A runtime for one command.
+/// The tokio runtime of a command.
 pub(crate) struct Runtime(tokio::runtime::Runtime);
 
 /// Starts the runtime of a command.
@@ -143,16 +144,16 @@ pub(crate) fn runtime() -> Result<Runtime, Failure> {
 }
 
 impl Runtime {
-    /// Runs a command's work to its end. Behind a pointer: tokio's schedulers, and all that the work awaits, would be
-    /// compiled four times for each command.
+    /// Runs `work` to completion. The future is boxed, because tokio's schedulers and everything that it
+    /// awaits would otherwise be compiled four times per command.
     pub(crate) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         let work: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(work);
         self.0.block_on(work)
     }
 }
 
-/// Calls `first` at the first SIGINT or SIGTERM, with its name, for work that does not await. The second ends
-/// the process.
+/// Calls `first` with the signal's name on the first SIGINT or SIGTERM, for synchronous work. A second signal
+/// exits the process.
 pub(crate) fn on_signal(first: impl FnOnce(&'static str) + Send + 'static) -> Result<(), Failure> {
     let failed = |error: std::io::Error| Failure::internal(format!("cannot listen for signals: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;

@@ -1,7 +1,7 @@
-//! Logging of the long-lived processes: text for people, JSON lines for collectors.
+//! Daemon logging, as human-readable text or as JSON lines for log collectors.
 //!
-//! An event of a run is a sentence with its fields as JSON beside it, in the field [`FACTS`]: people read the sentence,
-//! collectors find the fields as keys of the line.
+//! A run event has a message and a JSON object in the field [`FACTS`]. The text format prints only the
+//! message. The JSON format merges the object's keys into the line.
 
 use crate::exit::Failure;
 use clap::ValueEnum;
@@ -25,30 +25,30 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// Field whose text is a JSON object.
+/// Name of the tracing field that holds a JSON object.
 const FACTS: &str = "facts";
 
-/// Flags of every long-lived process.
+/// Logging flags shared by all daemons.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct LogArgs {
-    /// How log lines look
+    /// Log format
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
-    /// Level of the log (error, warn, info, debug, trace) or directives such as `info,coordinator=debug`
+    /// Log level (error, warn, info, debug, trace), or directives such as `info,coordinator=debug`
     #[arg(long, value_name = "FILTER", default_value = "info", env = "STARLING_LOG")]
     log: String,
 }
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// One line for people.
+    /// Human-readable text
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line
     Json,
 }
 
-/// Starts logging to stderr: stdout belongs to results.
+/// Starts logging to stderr, leaving stdout for results.
 pub(crate) fn init(args: &LogArgs) -> Result<(), Failure> {
     let filter = EnvFilter::builder()
         .parse(&args.log)
@@ -63,7 +63,7 @@ pub(crate) fn init(args: &LogArgs) -> Result<(), Failure> {
     started.map_err(|error| Failure::internal(format!("cannot start logging: {error}")))
 }
 
-/// Fields for people: the message, then `name=value`.
+/// Formats fields as text: the message, followed by `name=value` pairs.
 struct TextFields;
 
 impl<'writer> FormatFields<'writer> for TextFields {
@@ -93,7 +93,7 @@ impl Visit for TextLine<'_> {
     }
 }
 
-/// A text without control characters, which could come from another machine and rule the reader's terminal.
+/// Escapes control characters, so that text from another machine cannot control the reader's terminal.
 fn printable(text: &str) -> String {
     let mut printable = String::with_capacity(text.len());
     for character in text.chars() {
@@ -106,7 +106,7 @@ fn printable(text: &str) -> String {
     printable
 }
 
-/// One JSON object with the time, the level, where it comes from, and every field.
+/// Formats an event as one JSON object with its timestamp, level, target and fields.
 struct JsonLine;
 
 impl<S, N> FormatEvent<S, N> for JsonLine

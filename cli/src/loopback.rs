@@ -1,5 +1,5 @@
-//! Processes of this program on loopback, for the demo, the measurements and the tests. Certificates, configurations
-//! and logs lie in one folder, so that a person can look.
+//! Starts `starling` subprocesses on loopback for the demo, benchmarks and tests. Certificates,
+//! configurations and logs are kept in one folder for inspection.
 
 use crate::{
     ca,
@@ -16,25 +16,25 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Life of the certificates in seconds: longer than anybody watches a demo.
+/// Certificate lifetime in seconds, long enough to outlast any demo.
 pub(crate) const LIFE_S: u64 = 365 * 24 * 3600;
 
-/// Name of a worker or a peer.
+/// Returns the name of the worker or peer with this index.
 pub(crate) fn name(index: usize) -> String {
     format!("worker-{}", index + 1)
 }
 
-/// Different addresses at which nobody listens.
+/// Returns `count` distinct unused loopback addresses.
 ///
 /// # Errors
 /// Fails if the operating system has no free port.
 pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
-    // Held together, so that they differ.
+    // Keep all listeners open at once, so that their ports differ.
     let held = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<io::Result<Vec<_>>>()?;
     held.iter().map(TcpListener::local_addr).collect()
 }
 
-/// Makes an authority and its first operator, unless the folder has them; gives their own folder.
+/// Creates an authority and its first operator unless they exist. Returns their subfolder.
 pub(crate) fn authority(folder: &Path) -> Result<PathBuf, Failure> {
     let dir = folder.join("ca");
     if !dir.exists() {
@@ -43,18 +43,19 @@ pub(crate) fn authority(folder: &Path) -> Result<PathBuf, Failure> {
     Ok(dir)
 }
 
-/// Makes a call of this program that of the daemon `kind`, which writes to `log`. It stops when its input is closed,
-/// which the kernel does when the parent dies, whatever the cause.
+/// Configures `program` to run the daemon `kind` and write to `log`. The daemon stops when its stdin closes,
+/// which happens whenever the parent dies.
 ///
 /// # Errors
-/// Fails if the log cannot be shared by output and errors.
+/// Fails if the log file cannot be duplicated for stdout and stderr.
 pub fn daemon(mut program: Command, kind: &str, config: &Path, log: File) -> io::Result<Command> {
     program.args([kind, "--until-stdin-closes", "--config"]).arg(config);
     program.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
     Ok(program)
 }
 
-/// Starts `starling KIND`; its configuration stays in the folder, and its log in `logs`. A token does not.
+/// Starts `starling KIND` with its configuration in `folder` and its log in `logs`. The token is passed in
+/// the environment and never written to disk.
 pub(crate) fn start(
     folder: &Path,
     kind: &str,
@@ -81,7 +82,7 @@ pub(crate) fn start(
     })
 }
 
-/// A path as an argument.
+/// Converts a path to UTF-8 for use as an argument.
 pub(crate) fn text_of(path: &Path) -> Result<&str, Failure> {
     path.to_str().ok_or_else(|| Failure::usage(format!("{}: expected a path in UTF-8", path.display())))
 }

@@ -1,4 +1,4 @@
-//! The binary `starling`; everything is in the library, so that tests can reach it.
+//! The `starling` binary. All logic is in the library, so that tests can use it.
 
 fn main() -> std::process::ExitCode {
     starling::main()

@@ -1,4 +1,5 @@
-//! `starling completions` and `starling man`: what shells and `man` know of the commands, from their arguments.
+//! `starling completions` and `starling man`: generate shell completions and manual pages from the clap
+//! definitions.
 
 use crate::{
     exit::{Code, Failure},
@@ -8,32 +9,30 @@ use clap::Command;
 use clap_complete::Shell;
 use std::path::PathBuf;
 
-/// Prints completions for a shell
-///
-/// For bash: `starling completions bash > ~/.local/share/bash-completion/completions/starling`.
+/// Prints a shell completion script.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Completions {
-    /// The shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 
-/// Writes a manual page for each command
+/// Writes a manual page for each command.
 ///
-/// Then `man -l DIR/starling.1` shows the first of them.
+/// View the main page with `man -l DIR/starling.1`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Man {
-    /// An existing folder
+    /// Output folder, created if it does not exist
     dir: PathBuf,
 }
 
-/// Prints the completions of a program.
+/// Prints the completion script for `program`.
 pub(crate) fn complete(args: &Completions, mut program: Command) -> Result<(), Failure> {
     let mut text = Vec::new();
     clap_complete::generate(args.shell, &mut program, "starling", &mut text);
     output::line(String::from_utf8_lossy(&text).trim_end())
 }
 
-/// Writes the pages of a program.
+/// Writes the manual pages for `program`.
 pub(crate) fn write_pages(args: &Man, program: Command) -> Result<(), Failure> {
     std::fs::create_dir_all(&args.dir)
         .and_then(|()| clap_mangen::generate_to(program, &args.dir))

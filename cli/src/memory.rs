@@ -1,22 +1,22 @@
-//! How the allocator of the C library keeps memory, for processes that live for weeks.
+//! Tunes the glibc allocator for processes that run for weeks.
 //!
-//! It makes up to eight arenas a core. Each keeps what its threads once had at most, so that memory
-//! creeps up for hundreds of rounds until every arena has seen every burst.
+//! By default, glibc creates up to eight arenas per core, and each arena keeps its peak size. Memory
+//! therefore grows for hundreds of rounds, until every arena has seen every burst.
 //!
-//! Vectors of a model's size come from the system, with a fault for every 4 KiB of them: a quarter of the time in which a
-//! worker masks an update. They ask for huge pages, as NumPy's arrays do, since many systems give those only to
-//! memory that asks.
+//! Model-sized vectors are mapped from the kernel, with one page fault per 4 KiB. These faults take a quarter
+//! of the time that a worker needs to mask an update. Large allocations therefore request huge pages, as
+//! NumPy does, because many systems only provide them on request.
 
-/// Size from which buffers come from the system and go back to it, in fresh pages each time.
+/// Size in bytes from which allocations are mapped from the kernel and unmapped when freed.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const MAPPED_BYTES: i32 = 8 << 20;
 
-/// Takes effect for allocations from here on: called before any thread is started. An operator who sets
-/// `GLIBC_TUNABLES` or `MALLOC_ARENA_MAX` knows better.
+/// Tunes the allocator for later allocations. Call this before starting any thread. Does nothing if
+/// `GLIBC_TUNABLES` or `MALLOC_ARENA_MAX` is set.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[allow(unsafe_code, reason = "mallopt takes two numbers and is called while there is one thread")]
 pub(crate) fn settle() {
-    /// Kept at the top of the heap rather than given back.
+    /// Free bytes kept at the top of the heap instead of being returned to the kernel.
     const KEPT_BYTES: i32 = 32 << 20;
     if ["GLIBC_TUNABLES", "MALLOC_ARENA_MAX"].iter().any(|name| std::env::var_os(name).is_some()) {
         return;
@@ -35,8 +35,8 @@ pub(crate) fn settle() {
     }
 }
 
-/// Does the work of [`settle`] for a process that makes vectors of one size over and over and then ends: one
-/// heap, which gives nothing back. Fresh pages would cost more than what is computed in them.
+/// Like [`settle`], for a short-lived process that repeatedly allocates vectors of one size. Uses one heap
+/// that never shrinks, because page faults would cost more than the computation.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[allow(unsafe_code, reason = "as above")]
 pub(crate) fn keep() {
@@ -51,11 +51,11 @@ pub(crate) fn keep() {
     }
 }
 
-/// Other C libraries have no such arenas.
+/// Does nothing, because only glibc has these arena settings.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn settle() {}
 
-/// Other C libraries have no such heap.
+/// Does nothing, because only glibc has these heap settings.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn keep() {}
 
@@ -70,7 +70,7 @@ mod huge {
     #[global_allocator]
     static ALLOCATOR: HugePages = HugePages;
 
-    // SAFETY: every call goes to `System` as it is.
+    // SAFETY: every call is forwarded unchanged to `System`.
     unsafe impl GlobalAlloc for HugePages {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             unsafe { advised(System.alloc(layout), layout.size()) }
@@ -89,14 +89,16 @@ mod huge {
         }
     }
 
-    /// Asks for huge pages if a block is large. A kernel that has none refuses, which changes nothing.
+    /// Requests huge pages for a large block. A kernel without huge pages rejects the request, which is
+    /// harmless.
     ///
-    /// SAFETY: `block` is null, or a block that the C library has allocated.
+    /// SAFETY: `block` must be null or allocated by the C library.
     unsafe fn advised(block: *mut u8, size: usize) -> *mut u8 {
         if size >= super::MAPPED_BYTES as usize && !block.is_null() {
             // SAFETY: the caller's contract; the pages of a block are mapped.
             unsafe {
-                // All pages of the block: a mapping that is advised in part becomes two, which `realloc` must copy.
+                // Advise every page of the block. A partly advised mapping is split in two, which forces
+                // `realloc` to copy.
                 let before = block.addr() % libc::sysconf(libc::_SC_PAGESIZE) as usize;
                 let length = before + libc::malloc_usable_size(block.cast());
                 libc::madvise(block.wrapping_sub(before).cast(), length, libc::MADV_HUGEPAGE);

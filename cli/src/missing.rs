@@ -1,6 +1,6 @@
-//! Data sets that are not there when a process starts: its owner hears of them at once, not when a run comes.
+//! Reports missing data sets at startup, so that the owner does not first find out when a run fails.
 //!
-//! The process goes on. A disk may be mounted later, and other data sets may be there.
+//! The process keeps running, because the disk may be mounted later and other data sets may be available.
 
 use data::Source;
 use std::{collections::BTreeMap, fs};
@@ -19,7 +19,7 @@ fn missing(sources: &BTreeMap<String, Source>) -> Vec<String> {
         let error = fs::metadata(path).err()?;
         let whole = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         Some(format!(
-            "data set `{name}`: {}: {error}; runs on it fail here until it is there (`path` under [data.{name}])",
+            "data set `{name}`: {}: {error}; runs on it fail here until it exists (`path` under [data.{name}])",
             whole.display()
         ))
     };

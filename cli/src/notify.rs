@@ -1,5 +1,5 @@
-//! Messages to systemd, for services of `Type=notify`: ready, stopping, still alive. Each is a datagram to the socket
-//! that `NOTIFY_SOCKET` names (sd_notify(3)); without that variable nobody asks, and nothing is said.
+//! Sends readiness, stopping and watchdog notifications to systemd for `Type=notify` services. Each is a
+//! datagram to the socket in `NOTIFY_SOCKET` (sd_notify(3)). Nothing is sent if that variable is unset.
 
 use std::{
     convert::Infallible,
@@ -13,18 +13,18 @@ use std::{
     time::Duration,
 };
 
-/// Says that the service works: who waits for it may start.
+/// Notifies systemd that the service is ready, so that dependent units can start.
 pub(crate) fn ready() {
     tell("READY=1");
 }
 
-/// Says that the service is about to end.
+/// Notifies systemd that the service is shutting down.
 pub(crate) fn stopping() {
     tell("STOPPING=1");
 }
 
-/// Says that the service is alive, twice in each time that systemd allows for it. It says so as long as it is polled
-/// beside the main loop, and the runtime gets tasks done.
+/// Pings the systemd watchdog twice per interval. Pings stop if this future is no longer polled with the main
+/// loop, or if the runtime stops running tasks.
 pub(crate) async fn keep_alive() -> Infallible {
     let number = |name| env::var(name).ok()?.parse::<u64>().ok();
     let is_asked = number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
@@ -42,18 +42,18 @@ pub(crate) async fn keep_alive() -> Infallible {
 fn tell(state: &str) {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(&socket, state) {
-        tracing::warn!(socket = %socket.display(), %error, "systemd cannot be told {state}");
+        tracing::warn!(socket = %socket.display(), %error, "cannot send {state} to systemd");
     }
 }
 
-/// Sends to a path, or to a name that stands for no file and begins with `@`.
+/// Sends `state` to a socket path, or to an abstract socket if the name starts with `@`.
 fn send(socket: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => unnamed_file(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
     let sender = UnixDatagram::unbound()?;
-    // A reader that does not read must not hold up the service.
+    // A receiver that does not read must not block the service.
     sender.set_nonblocking(true)?;
     sender.send_to_addr(state.as_bytes(), &address).map(drop)
 }
@@ -64,7 +64,7 @@ fn unnamed_file(name: &[u8]) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(name)
 }
 
-/// Only Linux has such names.
+/// Fails, because only Linux has abstract sockets.
 #[cfg(not(target_os = "linux"))]
 fn unnamed_file(_: &[u8]) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::Unsupported.into())

@@ -1,5 +1,5 @@
-//! Printing and writing files without panics: a closed pipe ends a command quietly, and a file is
-//! either the old one or the whole new one.
+//! Prints output and writes files without panicking. A closed pipe ends the command quietly, and files are
+//! replaced atomically.
 
 use crate::exit::{Code, Failure};
 use std::{
@@ -9,22 +9,22 @@ use std::{
     path::Path,
 };
 
-/// One line on stdout.
+/// Prints one line to stdout.
 pub(crate) fn line(text: impl Display) -> Result<(), Failure> {
     writeln!(std::io::stdout().lock(), "{text}").map_err(|error| match error.kind() {
-        // `starling run list | head` is no mistake worth a message.
+        // A closed pipe, as in `starling run list | head`, needs no error message.
         ErrorKind::BrokenPipe => Failure::new(Code::Internal, ""),
         _ => Failure::internal(format!("cannot write to stdout: {error}")),
     })
 }
 
-/// One line on stderr: for people, beside the result.
+/// Prints one diagnostic line to stderr.
 pub(crate) fn note(text: impl Display) {
-    // A closed stderr is the reader's choice.
+    // Ignore errors, because the user may have closed stderr on purpose.
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
-/// Writes a file whole.
+/// Writes a file atomically. Fails if it exists, unless `replace` is true.
 pub(crate) fn write_file(path: &Path, replace: bool, bytes: &[&[u8]]) -> Result<(), Failure> {
     refuse_existing(path, replace)?;
     let cannot = |error: std::io::Error| {
@@ -48,11 +48,11 @@ pub(crate) fn refuse_existing(path: &Path, replace: bool) -> Result<(), Failure>
     Err(Failure::new(Code::Create, text))
 }
 
-/// Refuses to write a secret over an existing file: no flag replaces one.
+/// Fails if `path` exists. Files with secrets are never overwritten, even with a flag.
 pub(crate) fn refuse_secret(path: &Path) -> Result<(), Failure> {
     if path.exists() {
         let text = format!(
-            "{} exists already; remove it if nobody needs it, or choose another name",
+            "{} exists already; remove it if it is no longer needed, or choose another name",
             path.display()
         );
         return Err(Failure::new(Code::Create, text));
@@ -60,12 +60,12 @@ pub(crate) fn refuse_secret(path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads a text file that a person named.
+/// Reads a text file given by the user.
 pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
     files::read_text(path).map_err(|error| unread(path, &error))
 }
 
-/// Reads a file of settings that a person named, which may be another file by mistake.
+/// Reads a settings file given by the user, who may have named a different kind of file by mistake.
 pub(crate) fn read_settings(path: &Path) -> Result<String, Failure> {
     files::read_settings(path).map_err(|error| unread(path, &error))
 }
@@ -76,10 +76,10 @@ fn unread(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(code, format!("cannot read {}: {error}", path.display()))
 }
 
-/// Warns where the name of a file promises one of some other formats than the one that is written.
+/// Warns if the file's extension is one of `others` although the file is written as `format`.
 pub(crate) fn warn_of_ending(file: &Path, format: &str, others: &[&str]) {
     if file.extension().is_some_and(|ending| others.iter().any(|other| ending.eq_ignore_ascii_case(other))) {
-        note(format!("warning: {} holds {format}, whatever its name says", file.display()));
+        note(format!("warning: {} is written as {format}, regardless of its extension", file.display()));
     }
 }
 

@@ -7,19 +7,20 @@ use benchmarks::{
 };
 use serde_json::json;
 
-/// Folds updates into an accumulator and compares with a plain pass over the same memory.
+/// Measures aggregation against a plain pass over the same memory.
 ///
-/// JSON: one object with updates, parameters, repeats, fold_seconds, pass_seconds (medians for all
-/// updates), ratio, fold_gigabytes_per_second (20 bytes a scalar).
+/// JSON fields: updates, parameters, repeats, fold_seconds (median time to accumulate all updates),
+/// pass_seconds (median time of the plain pass), ratio, fold_gigabytes_per_second (at 20 bytes per
+/// parameter).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Updates in a round
+    /// Number of updates per round
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=40))]
     updates: u16,
-    /// Scalars in an update; k, M and G are thousands, millions and milliards
+    /// Parameters per update; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "25M")]
     parameters: Size,
-    /// Times that both are measured
+    /// Number of repetitions
     #[arg(long, value_name = "N", default_value_t = 9, value_parser = clap::value_parser!(u16).range(1..=100))]
     repeats: u16,
     /// Prints JSON instead of text
@@ -33,7 +34,7 @@ impl Args {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let AggregateReport { fold, pass, rate } = aggregate::measure(&args.options())?;
     let size = args.parameters.get();
@@ -49,7 +50,8 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
         }));
     }
     output::line(format!(
-        "{} updates of {size} scalars: fold {:.1} ms, plain pass over the same memory {:.1} ms, ratio {:.2}, {rate:.1} GB/s",
+        "{} updates of {size} parameters: aggregation {:.1} ms, plain pass over the same memory {:.1} ms, \
+         ratio {:.2}, {rate:.1} GB/s",
         args.updates,
         fold * 1e3,
         pass * 1e3,

@@ -9,28 +9,30 @@ use benchmarks::{
 use proto::limits;
 use serde_json::json;
 
-/// Connects many workers to one coordinator and measures what they cost it.
+/// Measures the coordinator's cost per connected worker.
 ///
-/// The coordinator is a process of its own; the workers are real ones inside this process. JSON: one object with workers,
-/// tls, connect_seconds (until all are connected), base_bytes (resident, nobody connected),
-/// idle_bytes_per_worker, heartbeats, cpu_seconds_per_1000_heartbeats, parameters, rounds,
-/// round_seconds_median, round_seconds_max, round_cpu_seconds, after_bytes_per_worker (idle again, with a
-/// second connection each for vectors), peak_bytes, open_files, available_bytes (memory of the machine).
+/// The coordinator runs as a separate process. The workers are real workers that run inside this process.
+///
+/// JSON fields: workers, tls, connect_seconds (until all workers are connected), base_bytes (resident memory
+/// without workers), idle_bytes_per_worker, heartbeats, cpu_seconds_per_1000_heartbeats, parameters, rounds,
+/// round_seconds_median, round_seconds_max, round_cpu_seconds, after_bytes_per_worker (idle after the rounds,
+/// when each worker has a second connection for vectors), peak_bytes, open_files, available_bytes (the
+/// machine's available memory).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Workers
+    /// Number of workers
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     workers: u32,
-    /// Scalars of the model; k and M are thousands and millions
+    /// Number of model parameters; accepts the suffixes k and M
     #[arg(long, value_name = "P", default_value_t = 1000, value_parser = small_size::<1>)]
     parameters: u32,
-    /// Rounds with all of them
+    /// Number of rounds, each with all workers
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Seconds of heartbeats alone
+    /// Duration of the idle phase, with heartbeats only, in seconds
     #[arg(long, value_name = "S", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=3600))]
     idle_s: u32,
-    /// Encrypts, and everybody has a certificate
+    /// Uses mutual TLS
     #[arg(long)]
     tls: bool,
     /// Prints JSON instead of text
@@ -50,7 +52,7 @@ impl Args {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     print(args, &Box::pin(connections::measure::<LocalCluster>(&args.options())).await?)
 }
@@ -76,13 +78,13 @@ fn print(args: &Args, measured: &Measured) -> Result<(), Failure> {
     }
     output::line(table::pairs(&[
         ("workers connected after", format!("{:.1} s", measured.connect)),
-        ("coordinator, nobody connected", table::bytes(measured.base)),
+        ("coordinator memory without workers", table::bytes(measured.base)),
         ("memory per idle worker", table::bytes(idle as u64)),
         ("processor time per 1,000 heartbeats", format!("{:.1} ms", per_thousand * 1e3)),
         ("round, median and longest", format!("{median:.2} s, {max:.2} s")),
         ("processor time of a round", format!("{:.2} s", measured.rounds.cpu())),
         ("memory per worker after rounds", table::bytes(after as u64)),
         ("coordinator's peak", table::bytes(measured.peak)),
-        ("its open files", measured.files.to_string()),
+        ("coordinator's open files", measured.files.to_string()),
     ]))
 }

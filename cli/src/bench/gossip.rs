@@ -12,23 +12,23 @@ use benchmarks::{
 };
 use std::path::Path;
 
-/// Measures seconds and traffic of a gossip round between real peers over TLS, without training.
+/// Measures the time and traffic of a gossip round between real peers over TLS, without training.
 ///
-/// JSON: one object a line for each size, with peers, parameters, topology, algorithm, rounds,
-/// seconds_median, seconds_min, seconds_max, bytes_sent (by the first peer in a round, median),
-/// bytes_expected (by the topology report), cpu_seconds (of a round, all peers), peak_bytes (the largest peer).
+/// JSON fields (one object per model size): peers, parameters, topology, algorithm, rounds, seconds_median,
+/// seconds_min, seconds_max, bytes_sent (median per round, by the first peer), bytes_expected (from the
+/// topology report), cpu_seconds (per round, all peers), peak_bytes (of the largest peer).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Peers
+    /// Number of peers
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(2..=256))]
     peers: u16,
-    /// Model sizes in scalars; k, M and G are thousands, millions and milliards
+    /// Model sizes in parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P,…", value_delimiter = ',', default_values = ["1M", "10M"])]
     parameters: Vec<Size>,
-    /// Topology: which peers talk to which
+    /// Communication topology (see `starling topology list`)
     #[arg(long, value_name = "KIND", default_value = "one-peer-exponential")]
     topology: String,
-    /// How peers mix
+    /// Decentralised algorithm
     #[arg(long, value_name = "KIND", default_value = "sgp")]
     algorithm: String,
     /// Rounds to measure
@@ -50,7 +50,7 @@ impl Args {
     }
 }
 
-/// Measures all sizes and prints them.
+/// Runs the benchmark for each model size and prints the results.
 pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     let mut rows = Vec::new();
     for size in &args.parameters {

@@ -11,29 +11,33 @@ use benchmarks::{
 };
 use serde_json::json;
 
-/// Checks the kernels of local steps and of sums, then measures them in GB/s, against a copy (`y = x`, read and written
-/// bytes) in turns.
+/// Verifies the local-step and summation kernels, then measures their throughput.
 ///
-/// The threads of a CPU share a local step, and have a part each of other vectors. Ends with 1 if an error is above
-/// its bound. JSON: one object a line for each kernel, with kernel, device, parameters, threads (of the CPU), bytes (that
-/// one call must read and write), seconds (median), gigabytes_per_second, copy_gigabytes_per_second, ratio (above 1 where
-/// more is read than written), processor_ratio (of a CPU's processor times, for a machine that has other things to do),
-/// error (the largest against f64, relative to numbers above 1, on 1,000,005 scalars), bound, from_cpu (the largest
-/// difference from the CPU's kernel). With a GPU then exact Gaussian noise on sums, which a private run draws on the CPU
-/// beside it: one object for each law, with noise, variance, device, parameters, seconds, per_second, and equal (whether
-/// 196,685 sums are those of one thread).
+/// Each kernel is timed alternately with a copy (`y = x`), counting bytes read and written. CPU threads share
+/// one local step. For other kernels, each thread processes a part of the vector. Exits with 1 if a numerical
+/// error exceeds its bound.
+///
+/// JSON fields (one object per kernel): kernel, device, parameters, threads (CPU), bytes (read and written
+/// per call), seconds (median), gigabytes_per_second, copy_gigabytes_per_second, ratio (can exceed 1 if a
+/// kernel reads more than it writes), processor_ratio (from CPU time, for busy machines), error (largest
+/// error against f64 on 1,000,005 values, relative for values above 1), bound, from_cpu (largest difference
+/// from the CPU kernel).
+///
+/// With a GPU, the benchmark also measures exact Gaussian noise, which private runs sample on the CPU. JSON
+/// fields (one object per distribution): noise, variance, device, parameters, seconds, per_second, equal
+/// (whether 196,685 sums match the single-threaded result).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Scalars of a vector; k, M and G are thousands, millions and milliards
+    /// Vector length; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "25M")]
     parameters: Size,
-    /// cpu, cuda or cuda:N
+    /// Device: cpu, cuda or cuda:N
     #[arg(long, value_name = "DEVICE", default_value = "cpu")]
     device: DeviceChoice,
-    /// Threads of the CPU
+    /// Number of CPU threads
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=512))]
     threads: u16,
-    /// Times that each is measured
+    /// Number of repetitions
     #[arg(long, value_name = "N", default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..=100))]
     repeats: u16,
     /// Prints JSON instead of text
@@ -52,7 +56,7 @@ impl Args {
     }
 }
 
-/// Checks, measures and prints.
+/// Verifies the kernels, runs the benchmark and prints the results.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let measured = kernels::measure(&args.options())?;
     report(args, &measured.device, &measured.kernels)?;
@@ -114,5 +118,5 @@ fn report_noise(args: &Args) -> Result<(), Failure> {
     if args.json {
         return Ok(());
     }
-    output::line(table::table(&["exact noise on the CPU", "ms", "milliards a second"], &rows))
+    output::line(table::table(&["exact noise on the CPU", "ms", "billion samples/s"], &rows))
 }

@@ -6,25 +6,25 @@ use benchmarks::{
     mixing::{self, MixingOptions},
 };
 
-/// Measures a gossip round of simulated peers: the mixing machines of all of them in one process.
+/// Measures a gossip round between simulated peers in one process.
 ///
-/// JSON: one object a line for each number of peers, with peers, parameters, topology, algorithm, rounds, seconds
-/// (a round of all peers, on one thread, median), seconds_each (of one peer), bytes_each (that a peer sends in a
-/// round), copy_seconds (of a plain copy of all vectors that are sent, from memory to memory), ratio (seconds over
-/// copy_seconds), kernel_seconds (splitting shares off and adding them alone, push mode) and kernel_ratio (that over
-/// the three copies that it moves).
+/// JSON fields (one object per peer count): peers, parameters, topology, algorithm, rounds, seconds (median
+/// for one round of all peers on one thread), seconds_each (per peer), bytes_each (sent per peer and round),
+/// copy_seconds (an in-memory copy of all sent vectors), ratio (seconds / copy_seconds), kernel_seconds (only
+/// splitting and adding shares, in push mode), kernel_ratio (kernel_seconds relative to the three copies that
+/// the kernels make).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Numbers of peers
+    /// Peer counts to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values = ["8", "32", "128"])]
     peers: Vec<u16>,
-    /// Scalars of the model; k, M and G are thousands, millions and milliards
+    /// Number of model parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "1M")]
     parameters: Size,
-    /// Topology: which peers talk to which
+    /// Communication topology (see `starling topology list`)
     #[arg(long, value_name = "KIND", default_value = "one-peer-exponential")]
     topology: String,
-    /// How peers mix
+    /// Decentralised algorithm
     #[arg(long, value_name = "KIND", default_value = "sgp")]
     algorithm: String,
     /// Rounds to measure
@@ -46,7 +46,7 @@ impl Args {
     }
 }
 
-/// Measures all and prints.
+/// Runs the benchmark for each peer count and prints the results.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let mut rows = Vec::new();
     for peers in &args.peers {
@@ -70,7 +70,7 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
         return Ok(());
     }
     output::line(table::table(
-        &["peers", "ms a round", "ms each", "sent by each", "× a copy", "loops × their copies"],
+        &["peers", "ms/round", "ms/peer", "sent per peer", "ratio to copy", "kernel ratio"],
         &rows,
     ))
 }

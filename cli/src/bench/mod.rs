@@ -1,4 +1,4 @@
-//! `starling bench …`: measurements with the real thing, one file each.
+//! `starling bench`: performance benchmarks, with one module per subcommand.
 
 mod aggregate;
 mod cluster;
@@ -18,7 +18,7 @@ mod train;
 use crate::{exit::Failure, life};
 use clap::Subcommand;
 
-/// Measures with real processes on this machine.
+/// Runs performance benchmarks on this machine.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -32,7 +32,6 @@ enum What {
     Gossip(gossip::Args),
     Mixing(mixing::Args),
     Simulate(simulate::Args),
-    /// The coordinator's aggregation against a plain pass over the same memory
     Aggregate(aggregate::Args),
     Train(train::Args),
     Kernels(kernels::Args),
@@ -43,7 +42,7 @@ enum What {
     Soak(soak::Args),
 }
 
-/// Measures.
+/// Runs the selected benchmark.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     match args.what {
         What::Aggregate(args) => aggregate::measure(&args),

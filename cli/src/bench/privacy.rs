@@ -7,30 +7,34 @@ use benchmarks::{
 };
 use serde_json::json;
 
-/// Measures a DP-SGD step (per-example clipping, exact noise) against a plain step on the same records, and
-/// central noise against the key stream that it is made of and a plain pass over the same memory.
+/// Measures the cost of DP-SGD steps and of central noise.
 ///
-/// Reading the batch belongs to both steps, the update of the weights to neither. JSON: one object a line:
-/// for steps with model, parameters, batch, threads, plain_ms, private_ms, noise_ms (medians) and ratio, and
-/// the same of processor time (plain_processor_ms, …, means over all threads; a busy machine shows in the
-/// others first); for noise with parameters, threads, seconds, draws_per_second, gigabytes_per_second (read and written),
-/// stream_gigabytes_per_second (ChaCha20, one thread) and pass_seconds.
+/// A DP-SGD step (per-example clipping, exact noise) is compared with a plain step on the same records. Both
+/// timings include reading the batch and exclude the weight update. Central noise is compared with generating
+/// its key stream and with a plain pass over the same memory.
+///
+/// JSON fields for steps (one object per model and batch size): model, parameters, batch, threads, plain_ms,
+/// private_ms, noise_ms (medians), ratio, plain_processor_ms, private_processor_ms, noise_processor_ms (mean
+/// CPU time of all threads, which a busy machine affects less), processor_ratio.
+///
+/// JSON fields for noise: parameters, threads, seconds, draws_per_second, gigabytes_per_second (read and
+/// written), stream_gigabytes_per_second (ChaCha20 on one thread), pass_seconds.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Models, by their kinds in a run file: linear, mlp, lenet, cnn
+    /// Model kinds: linear, mlp, lenet, cnn
     #[arg(long, value_name = "M,…", value_delimiter = ',', default_values = ["mlp", "lenet", "cnn"])]
     models: Vec<String>,
-    /// Records in a step
+    /// Batch sizes
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [50_u16, 500],
           value_parser = clap::value_parser!(u16).range(1..=4096))]
     batch: Vec<u16>,
-    /// Threads of a step
+    /// Threads per step
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=512))]
     threads: u16,
-    /// Seconds of each kind of step
+    /// Time to spend on each kind of step, in seconds
     #[arg(long, value_name = "S", default_value_t = 2.0, value_parser = seconds)]
     seconds: f64,
-    /// Elements of the sum that gets central noise; k, M and G are thousands, millions and milliards
+    /// Length of the vector that receives central noise; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "100M")]
     parameters: Size,
     /// Prints JSON instead of text
@@ -51,7 +55,7 @@ fn seconds(text: &str) -> Result<f64, String> {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let mut rows = Vec::new();
     for model in &args.models {
@@ -83,7 +87,7 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
             "ratio",
             "plain, processor ms",
             "DP-SGD, processor ms",
-            "of it noise",
+            "noise, processor ms",
             "processor ratio",
         ];
         output::line(table::table(&heading, &rows))?;

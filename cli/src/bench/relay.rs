@@ -10,23 +10,25 @@ use benchmarks::{
 use proto::event::Metrics;
 use serde_json::{Value, json};
 
-/// Measures rounds of many workers, connected to one coordinator and behind relays.
+/// Compares rounds with workers connected directly and through relays.
 ///
-/// Coordinator and relays are processes of their own; the workers are real ones inside this process. JSON: one object
-/// with regions, workers (in each), parameters, rounds, flat and relayed, each with bytes_down, bytes_up (of the
-/// coordinator, in a round), round_seconds_median, round_cpu_seconds (of the coordinator).
+/// The coordinator and the relays run as separate processes. The workers are real workers that run inside
+/// this process.
+///
+/// JSON fields: regions, workers (per region), parameters, rounds, flat, relayed. Both flat and relayed
+/// contain the coordinator's per-round bytes_down, bytes_up, round_seconds_median and round_cpu_seconds.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Regions, each with a relay
+    /// Number of regions, each with one relay
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     regions: u32,
-    /// Workers of each region
+    /// Workers per region
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=500))]
     workers: u32,
-    /// Scalars of the model; k and M are thousands and millions
+    /// Number of model parameters; accepts the suffixes k and M
     #[arg(long, value_name = "P", default_value_t = 100_000, value_parser = small_size::<1>)]
     parameters: u32,
-    /// Rounds that are counted; one more opens connections
+    /// Rounds to measure, after one warm-up round that opens the connections
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Prints JSON instead of text
@@ -45,7 +47,7 @@ impl Args {
     }
 }
 
-/// Measurements of one federation.
+/// Returns the measurements of one federation as JSON.
 fn json(rounds: &Rounds) -> Value {
     json!({
         "bytes_down": mean(rounds, |round| round.bytes_down), "bytes_up": mean(rounds, |round| round.bytes_up),
@@ -53,13 +55,13 @@ fn json(rounds: &Rounds) -> Value {
     })
 }
 
-/// Mean of a number over the counted rounds.
+/// Returns the mean of a metric over the measured rounds.
 fn mean(rounds: &Rounds, number: impl Fn(&Metrics) -> u64) -> u64 {
     let counted = rounds.counted();
     counted.iter().map(number).sum::<u64>() / counted.len().max(1) as u64
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     let RelayReport { flat, relayed } = relay::measure::<LocalCluster>(&args.options()).await?;
     let Args { regions, workers, parameters, rounds, json: as_json } = args;
@@ -72,9 +74,9 @@ pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     let row =
         |what: &str, show: &dyn Fn(&Rounds) -> String| vec![what.to_owned(), show(&flat), show(&relayed)];
     let rows = [
-        row("bytes from the coordinator, a round", &|m| table::bytes(mean(m, |round| round.bytes_down))),
-        row("bytes to it", &|m| table::bytes(mean(m, |round| round.bytes_up))),
-        row("seconds of a round, median", &|m| format!("{:.2}", m.seconds().0)),
+        row("coordinator bytes sent per round", &|m| table::bytes(mean(m, |round| round.bytes_down))),
+        row("coordinator bytes received per round", &|m| table::bytes(mean(m, |round| round.bytes_up))),
+        row("median seconds per round", &|m| format!("{:.2}", m.seconds().0)),
         row("the coordinator's processor time", &|m| format!("{:.2} s", m.cpu())),
     ];
     output::line(table::table(&["", "flat", "relays"], &rows))

@@ -8,29 +8,32 @@ use benchmarks::{
 };
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Measures seconds, memory and traffic of a round, without training.
+/// Measures the time, memory and traffic of a round, without training.
 ///
-/// Starts a coordinator and workers for each pair of sizes. JSON: one object a line for each pair, with workers, parameters, rounds, seconds_median, seconds_min,
-/// seconds_max (from one commit to the next), limit_bytes_seconds (the same bytes over loopback TCP, nothing
-/// else), ratio_bytes (median to that), limit_seconds (those, the checksums, digests, copies and folds that
-/// the bytes need, the server's step, and a model to disk), ratio (median to that), ratio_cpu (processor seconds to those of the
-/// limit: the one that other programs on the machine hardly change), limit_loopback_cpu_seconds,
-/// limit_passes_cpu_seconds and limit_disk_seconds (waiting for the disk; what the limits are made of), coordinator_cpu_seconds and
-/// workers_cpu_seconds (of a round; all workers together), coordinator_peak_bytes, worker_peak_bytes (the largest of
-/// all), bytes_down, bytes_up (of a round).
+/// Starts a coordinator and workers for each combination of worker count and model size. Round time is
+/// measured from one commit to the next and compared with two lower bounds. The first is sending the same
+/// bytes over loopback TCP. The second adds the checksums, digests, copies, accumulation, server step and
+/// model write that a round requires.
+///
+/// JSON fields (one object per combination): workers, parameters, rounds, seconds_median, seconds_min,
+/// seconds_max, limit_bytes_seconds (first bound), ratio_bytes (median / first bound), limit_seconds (second
+/// bound), ratio (median / second bound), ratio_cpu (the same in CPU time, which other programs barely
+/// affect), limit_loopback_cpu_seconds, limit_passes_cpu_seconds and limit_disk_seconds (components of the
+/// bounds), coordinator_cpu_seconds and workers_cpu_seconds (per round, all workers together),
+/// coordinator_peak_bytes, worker_peak_bytes (largest worker), bytes_down and bytes_up (per round).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Numbers of workers
+    /// Worker counts to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [2_u16, 10],
           value_parser = clap::value_parser!(u16).range(1..=1024))]
     workers: Vec<u16>,
-    /// Model sizes in scalars; k, M and G are thousands, millions and milliards
+    /// Model sizes in parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P,…", value_delimiter = ',', default_values = ["100k", "1M", "10M"])]
     parameters: Vec<Size>,
-    /// Rounds to measure, after the first
+    /// Rounds to measure, after one warm-up round
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=1000))]
     rounds: u64,
-    /// Encrypts, as deployments do; without it the cost of federation alone is measured
+    /// Uses TLS, as deployments do; without it, the results exclude the cost of encryption
     #[arg(long)]
     tls: bool,
     /// Prints JSON instead of text
@@ -38,7 +41,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Measures all pairs and prints them.
+/// Runs the benchmark for each combination and prints the results.
 pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     let pairs: Vec<(u16, u64)> = args
         .parameters

@@ -4,20 +4,20 @@ use crate::{exit::Failure, output, rule};
 use benchmarks::Size;
 use serde_json::json;
 
-/// Measures the server step of an algorithm of your own beside one of the program's.
+/// Compares the server step of a custom algorithm with that of a built-in one.
 ///
-/// JSON: one object with rule, against, parameters, seconds, against_seconds (medians), ratio.
+/// JSON fields: rule, against, parameters, seconds and against_seconds (medians), ratio.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The class, as FILE.py:CLASS
+    /// The custom algorithm, as FILE.py:CLASS
     rule: String,
-    /// The algorithm beside it, with the defaults of its keys
+    /// Built-in algorithm to compare with, using its default settings
     #[arg(long, value_name = "KIND", default_value = "fedavg")]
     against: String,
-    /// Scalars of the model; k, M and G are thousands, millions and milliards
+    /// Number of model parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "1M")]
     parameters: Size,
-    /// Times that both are measured
+    /// Number of repetitions
     #[arg(long, value_name = "N", default_value_t = 31, value_parser = clap::value_parser!(u16).range(1..=1000))]
     repeats: u16,
     /// Prints JSON instead of text
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let size = args.parameters.get();
     benchmarks::rule::check_memory(size)?;

@@ -7,25 +7,27 @@ use benchmarks::{
 };
 use serde_json::Value;
 
-/// Measures a round of secure aggregation: its workers, the helpers among them and the coordinator.
+/// Measures a round of secure aggregation for workers, helpers and the coordinator.
 ///
-/// No network and no disk. Seconds are processor time of one core. JSON: one object a line for each share of lost workers,
-/// with workers, parameters, lost (workers that never upload), client_seconds (of one worker, to mask its update),
-/// helper_seconds (of one that helps to take the masks off), coordinator_seconds, client_bytes (that a worker uploads),
-/// helper_bytes (that a helper gets and sends), peak_bytes (of this process, which holds one update at a time), bits, and
-/// plain_client_seconds, plain_coordinator_seconds, plain_client_bytes, plain_peak_bytes without masks.
+/// Uses neither network nor disk. Times are CPU seconds on one core.
+///
+/// JSON fields (one object per dropout rate): workers, parameters, lost (workers that never upload),
+/// client_seconds (for one worker to mask its update), helper_seconds (for one helper to unmask),
+/// coordinator_seconds, client_bytes (uploaded per worker), helper_bytes (received and sent per helper),
+/// peak_bytes (of this process, which holds one update at a time), bits. The baseline without masking is in
+/// plain_client_seconds, plain_coordinator_seconds, plain_client_bytes and plain_peak_bytes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Workers in the round
+    /// Number of workers in the round
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(3..=4096))]
     workers: u16,
-    /// Scalars of the model; k, M and G are thousands, millions and milliards
+    /// Number of model parameters; accepts the suffixes k, M and G
     #[arg(long, value_name = "P", default_value = "1M")]
     parameters: Size,
-    /// Bits of the integers that are summed up, as `secure.bits` in a run file
+    /// Width of the summed integers, like `secure.bits` in a run file
     #[arg(long, value_name = "BITS", default_value = "64")]
     bits: Bits,
-    /// Shares of the workers that are lost, in percent
+    /// Percentages of workers that drop out
     #[arg(long, value_name = "PERCENT,…", value_delimiter = ',', default_values = ["0", "10"],
           value_parser = clap::value_parser!(u8).range(0..=50))]
     lost: Vec<u8>,
@@ -62,7 +64,7 @@ impl From<Bits> for IntegerWidth {
     }
 }
 
-/// Measures all and prints.
+/// Runs the benchmark for each dropout rate and prints the results.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     let mut rows = Vec::new();
     secure::measure(&args.options(), &mut |found| {
@@ -75,7 +77,7 @@ pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     if args.json {
         return Ok(());
     }
-    let head = ["lost", "", "s a worker", "s a helper", "s coordinator", "sent by a worker", "peak memory"];
+    let head = ["lost", "", "worker s", "helper s", "coordinator s", "sent by a worker", "peak memory"];
     output::line(table::table(&head, &rows.concat()))
 }
 

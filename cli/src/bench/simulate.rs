@@ -5,41 +5,42 @@ use benchmarks::simulate::{self, DIGITS, SimulationOptions};
 use experiments::sweep::{DataArg, Library};
 use serde_json::Value;
 
-/// Measures the simulator: virtual clients and rounds a second, against the bare training steps.
+/// Measures the simulator's throughput and its overhead over bare training steps.
 ///
-/// The run is the MLP (200, 200) on the data set, IID, FedAvg. Three times in turns: the bare local
-/// runs of every cohort on the same threads, and the simulation of the same rounds without evaluation. Then
-/// the peak memory of whole simulations, each in its own process. JSON: one object with clients, cohort, rounds,
-/// epochs, threads, bare_seconds, simulation_seconds (the least of three each), bare_cpu_seconds,
-/// simulation_cpu_seconds, overhead and cpu_overhead (shares), clients_per_second, rounds_per_second, and
-/// memory, a list of {clients, peak_bytes}.
+/// Trains an MLP (200, 200) with FedAvg on an IID partition. Bare local training of every cohort and a
+/// simulation of the same rounds, without evaluation, alternate three times on the same threads. Peak memory
+/// is then measured with one process per simulation.
+///
+/// JSON fields: clients, cohort, rounds, epochs, threads, bare_seconds and simulation_seconds (best of
+/// three), bare_cpu_seconds, simulation_cpu_seconds, overhead and cpu_overhead (fractions),
+/// clients_per_second, rounds_per_second, memory (a list of objects with clients and peak_bytes).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Virtual clients
+    /// Number of virtual clients
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
     clients: u32,
-    /// Share of them in a round
+    /// Fraction of the clients sampled per round
     #[arg(long, default_value_t = 0.1)]
     fraction: f64,
-    /// Rounds of each simulation
+    /// Rounds per simulation
     #[arg(long, value_name = "R", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     rounds: u64,
-    /// Passes over a client's data in a round
+    /// Local epochs per round
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     epochs: u32,
-    /// Examples of a step
+    /// Batch size
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     batch: u32,
-    /// fedavg, or any other
+    /// Algorithm (see `starling rule list`)
     #[arg(long, value_name = "KIND", default_value = "fedavg")]
     algorithm: String,
-    /// A folder with MNIST or another data set of images; without it procedural digits
+    /// Folder with MNIST or another image data set [default: synthetic digits]
     #[arg(long, value_name = "PATH")]
     data: Option<DataArg>,
-    /// Numbers of clients whose simulations' memory is measured
+    /// Client counts at which to measure peak memory
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [100_u32, 1_000, 10_000])]
     memory: Vec<u32>,
-    /// Clients that run side by side; 0: one for each core
+    /// Clients to train concurrently; 0 uses one per core
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
     /// Prints JSON instead of text
@@ -63,7 +64,7 @@ impl Args {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub(super) fn measure(args: &Args) -> Result<(), Failure> {
     let options = args.options();
     let places: Vec<DataArg> = args.data.iter().cloned().collect();

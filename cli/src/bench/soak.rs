@@ -12,25 +12,27 @@ use benchmarks::{
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-/// Runs many rounds while workers come and go, and checks that nothing grows in the coordinator.
+/// Checks the coordinator for resource leaks over many rounds with worker churn.
 ///
-/// After every round one worker leaves (every second one is killed) and another comes; names come back
-/// after a while. Ends with code 1 if memory, open files or disk grow. JSON: one object with workers, parameters,
-/// rounds, seconds, joined (workers started), short (rounds with less than the whole cohort),
-/// resident_bytes, open_files, disk_bytes (each a list over the run), resident_growth (bytes, last
-/// third to first), open_files_growth, disk_bytes_per_round, verdict (`flat`, or what grew).
+/// After every round, one worker leaves and another joins. Every second worker that leaves is killed, and
+/// names are eventually reused. Exits with 1 if memory, open files or disk usage grow.
+///
+/// JSON fields: workers, parameters, rounds, seconds, joined (workers started), short (rounds with an
+/// incomplete cohort), resident_bytes, open_files and disk_bytes (lists of samples), resident_growth (bytes,
+/// from the first third to the last), open_files_growth, disk_bytes_per_round, verdict (`flat`, or the
+/// resources that grew).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Rounds
+    /// Number of rounds
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
     rounds: u32,
-    /// Workers that are there at the same time
+    /// Number of workers connected at a time
     #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u32).range(4..=1000))]
     workers: u32,
-    /// Scalars of the model; k and M are thousands and millions
+    /// Number of model parameters; accepts the suffixes k and M
     #[arg(long, value_name = "P", default_value_t = 20_000, value_parser = small_size::<1000>)]
     parameters: u32,
-    /// Encrypts, and everybody has a certificate
+    /// Uses mutual TLS
     #[arg(long)]
     tls: bool,
     /// Prints JSON instead of text
@@ -44,7 +46,7 @@ impl Args {
     }
 }
 
-/// Runs the soak test and prints what grew.
+/// Runs the soak test and reports any resource growth.
 pub(crate) async fn measure(args: &Args) -> Result<(), Failure> {
     let bar = ProgressBar::new(u64::from(args.rounds));
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} rounds  {elapsed}  {wide_msg}");
@@ -74,10 +76,10 @@ fn print(args: &Args, measured: &Measured) -> Result<(), Failure> {
         output::line(table::pairs(&[
             ("rounds", format!("{} in {:.0} s", args.rounds, measured.seconds)),
             ("workers started", measured.joined.to_string()),
-            ("rounds without some of the cohort", measured.short.to_string()),
+            ("rounds with an incomplete cohort", measured.short.to_string()),
             ("memory at the end, growth", format!("{}, {:+.1} MB", table::bytes(last), memory * 1e-6)),
             ("open files, growth", format!("{files:+.1}")),
-            ("disk a round", format!("{disk:.0} B")),
+            ("disk growth per round", format!("{disk:.0} B")),
             ("verdict", verdict.clone()),
         ]))?;
     }

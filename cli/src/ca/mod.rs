@@ -1,4 +1,4 @@
-//! `starling ca`: the federation's certificate authority, its first operator, and peers' certificates.
+//! `starling ca`: creates the certificate authority and issues certificates offline.
 
 mod revoke;
 
@@ -18,7 +18,7 @@ use std::{
 
 const DAY_S: u64 = 24 * 3600;
 
-/// Makes the certificate authority of a federation.
+/// Manages the federation's certificate authority.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -27,34 +27,50 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Writes authority.pem (for the coordinator alone), ca.pem (public) and operator.pem (the first
-    /// operator's identity); JSON: an object with authority, certificate, operator, fingerprint, until
+    /// Creates a certificate authority and the first operator's identity.
+    ///
+    /// Writes authority.pem (secret, for the coordinator only), ca.pem (public) and operator.pem (the first
+    /// operator's key and certificate).
+    ///
+    /// JSON fields: authority, certificate, operator, fingerprint, until.
     Init(Init),
-    /// Writes the key and certificate of a peer of decentralised runs, who needs no coordinator to enrol at;
-    /// JSON: an object with name, identity, until
+    /// Issues a key and certificate for a peer in decentralised runs.
+    ///
+    /// Peers have no coordinator to enrol with, so their certificates are issued offline.
+    ///
+    /// JSON fields: name, identity, until.
     Peer(HolderArgs),
-    /// Writes the key and certificate of an operator, also when no other is left; JSON: as for `peer`
+    /// Issues a key and certificate for an operator.
+    ///
+    /// Works offline, so it can restore access when no other operator is left.
+    ///
+    /// JSON fields: name, identity, until.
     Operator(HolderArgs),
-    /// Writes the key and certificate of an observer, who may look at peers and at coordinators, and change
-    /// nothing; JSON: as for `peer`
+    /// Issues a key and certificate for an observer, with read-only access to coordinators and peers.
+    ///
+    /// JSON fields: name, identity, until.
     Observer(HolderArgs),
-    /// Refuses a peer's certificates from now on: writes revoked.txt beside the authority, signed, and tells
-    /// peers; JSON: an object with list, number, told
+    /// Revokes a peer's certificates.
+    ///
+    /// Writes the signed revocation list revoked.txt to the authority's folder and sends it to the peers
+    /// given with --tell.
+    ///
+    /// JSON fields: list, number, told.
     Revoke(revoke::RevokeArgs),
 }
 
 #[derive(Debug, clap::Args)]
 struct HolderArgs {
-    /// The folder with authority.pem
+    /// Folder that contains authority.pem
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Name of the holder; a peer's is unique in its runs
+    /// Name of the certificate holder; a peer's name must be unique within its runs
     #[arg(long)]
     name: WorkerName,
-    /// The file to write: the `identity` of a peer, --identity of an operator or observer
+    /// Identity file to write, for a peer's `identity` key or for --identity
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
-    /// Life of the certificate in days
+    /// Validity of the certificate in days
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: u32,
     /// Prints JSON instead of text
@@ -64,19 +80,19 @@ struct HolderArgs {
 
 #[derive(Debug, clap::Args)]
 struct Init {
-    /// Where to write; existing files are never replaced
+    /// Output folder; existing files are never replaced
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Name of the federation, as certificates show it
+    /// Name of the federation, shown in certificates
     #[arg(long, default_value = "starling")]
     name: String,
     /// Name of the first operator
     #[arg(long, default_value = "admin")]
     operator: WorkerName,
-    /// Life of the authority in days: when it ends, everybody must enrol anew
+    /// Validity of the authority in days; when it expires, all members must enrol again
     #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: u32,
-    /// Life of the first operator's certificate in days
+    /// Validity of the first operator's certificate in days
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     operator_days: u32,
     /// Prints JSON instead of text
@@ -84,12 +100,12 @@ struct Init {
     json: bool,
 }
 
-/// Files that were written.
+/// The files of a newly created certificate authority.
 #[derive(Debug)]
 pub(crate) struct Made {
-    /// Authority's key and certificate, for the coordinator alone.
+    /// The authority's key and certificate. Only the coordinator may have this file.
     pub(crate) authority: PathBuf,
-    /// Authority's certificate, which is public.
+    /// The authority's public certificate.
     pub(crate) certificate: PathBuf,
     /// Identity of the first operator.
     pub(crate) operator: PathBuf,
@@ -97,7 +113,7 @@ pub(crate) struct Made {
     until: u64,
 }
 
-/// Does what was asked.
+/// Runs the selected `starling ca` subcommand.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let init = match &args.what {
         What::Init(init) => init,
@@ -137,7 +153,7 @@ fn holder_main(role: Role, args: &HolderArgs) -> Result<(), Failure> {
     ]))
 }
 
-/// Writes a peer's key and certificate, and says until when it is valid.
+/// Writes a peer's key and certificate. Returns the expiry time in Unix seconds.
 pub(crate) fn peer(authority: &Path, name: &str, life_s: u64, to: &Path) -> Result<u64, Failure> {
     holder(authority, Role::Peer, name, life_s, to)
 }
@@ -152,7 +168,7 @@ fn holder(authority: &Path, role: Role, name: &str, life_s: u64, to: &Path) -> R
     Ok(bundle.identity().not_after)
 }
 
-/// Writes authority, public certificate and first operator into a folder.
+/// Creates an authority in `dir`, with its public certificate and the first operator's identity.
 pub(crate) fn make(
     dir: &Path,
     name: &str,
@@ -166,7 +182,8 @@ pub(crate) fn make(
     let authority = path("authority.pem");
     if authority.exists() {
         let text = format!(
-            "{} exists already: `starling ca operator --dir {} --name NAME --to FILE` makes another operator with it",
+            "{} exists already: `starling ca operator --dir {} --name NAME --to FILE` issues another \
+             operator certificate from it",
             authority.display(),
             dir.display()
         );

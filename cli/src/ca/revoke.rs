@@ -1,4 +1,4 @@
-//! `starling ca revoke`: a peer's certificate is refused from now on, before it ends.
+//! `starling ca revoke`: revokes a peer's certificates before they expire.
 
 use crate::{
     exit::{Code, Failure},
@@ -17,16 +17,16 @@ use std::{
 
 #[derive(Debug, clap::Args)]
 pub(super) struct RevokeArgs {
-    /// The folder with authority.pem, and with revoked.txt once there is one
+    /// Folder that contains authority.pem and, after the first revocation, revoked.txt
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The peer whose certificates, as far as issued, are refused
+    /// Peer whose existing certificates are revoked
     #[arg(long)]
     name: WorkerName,
-    /// A peer to tell, as HOST:PORT, which passes it on; may be repeated
+    /// Peer (HOST:PORT) that receives the list and forwards it to the others; can be repeated
     #[arg(long, value_name = "ADDR")]
     tell: Vec<String>,
-    /// Your key and certificate, for telling [default: operator.pem in the folder]
+    /// Your key and certificate, used with --tell [default: operator.pem in --dir]
     #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
     identity: Option<PathBuf>,
     /// Prints JSON instead of text
@@ -34,7 +34,7 @@ pub(super) struct RevokeArgs {
     json: bool,
 }
 
-/// Writes the list, and tells peers.
+/// Updates the revocation list and sends it to the given peers.
 pub(super) async fn main(args: &RevokeArgs) -> Result<(), Failure> {
     let file = args.dir.join("revoked.txt");
     let list = revoke(&args.dir.join("authority.pem"), args.name.as_str(), &file)?;
@@ -47,17 +47,17 @@ pub(super) async fn main(args: &RevokeArgs) -> Result<(), Failure> {
         return output::line(json!({ "list": file, "number": list.number(), "told": args.tell }));
     }
     let told = if args.tell.is_empty() {
-        "nobody; use --tell HOST:PORT, or give peers the list as their `revoked`".to_owned()
+        "no peers; use --tell HOST:PORT, or give peers the list as their `revoked`".to_owned()
     } else {
         args.tell.join(", ")
     };
     output::line(table::pairs(&[
         ("list", format!("{}  (public; number {})", file.display(), list.number())),
-        ("told", told),
+        ("sent to", told),
     ]))
 }
 
-/// Puts a peer on the list in `file`, which is made if there is none.
+/// Adds a peer to the revocation list in `file`, creating the file if necessary.
 fn revoke(authority: &Path, name: &str, file: &Path) -> Result<Revocations, Failure> {
     let authority = Authority::load(authority).map_err(|error| Failure::new(Code::NotFound, error))?;
     let shown = |why: &dyn std::fmt::Display| format!("{}: {why}", file.display());

@@ -27,7 +27,7 @@ struct Trained {
     topology: Value,
 }
 
-/// Runs the demo.
+/// Runs the decentralised demo.
 pub(super) fn main(args: &Args, planned: &Planned, folder: &Folder) -> Result<(), Failure> {
     life::runtime()?.block_on(async {
         let mixing = planned.spec.mixing().map_err(Failure::usage)?;
@@ -37,7 +37,7 @@ pub(super) fn main(args: &Args, planned: &Planned, folder: &Folder) -> Result<()
             output::line(report.to_string().trim_end())?;
         }
         if !report.accepted() {
-            return Err(Failure::new(Code::Failed, "the topology cannot bring the peers together"));
+            return Err(Failure::new(Code::Failed, "the topology does not let the peers reach consensus"));
         }
         let plan = PeersPlan {
             folder: folder.root(),
@@ -54,7 +54,7 @@ pub(super) fn main(args: &Args, planned: &Planned, folder: &Folder) -> Result<()
     })
 }
 
-/// Watches until every peer that is there has finished. A peer may die meanwhile: the others go on.
+/// Waits until all live peers have finished. If a peer dies, the others continue.
 async fn train(
     args: &Args,
     planned: &Planned,
@@ -66,7 +66,7 @@ async fn train(
         let identity = folder.path("ca/operator.pem");
         let peer = peers.addresses[0];
         output::note(format!(
-            "ask from another terminal: starling peer status --peer {peer} --identity {}",
+            "to inspect from another terminal: starling peer status --peer {peer} --identity {}",
             identity.display()
         ));
     }
@@ -92,7 +92,7 @@ async fn train(
     Ok(Trained { seconds, metrics, exported, mass: found.mass, accuracy, loss, topology })
 }
 
-/// Accuracy and loss of the consensus model on the whole held-out set.
+/// Returns the accuracy and loss of the consensus model on the whole held-out set.
 fn evaluate(planned: &Planned, model: &[f32]) -> Result<Option<(f64, f64)>, Failure> {
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let host = Host::new(BTreeMap::from([planned.data.clone()]), BTreeMap::new(), threads);

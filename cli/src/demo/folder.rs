@@ -1,4 +1,4 @@
-//! The demo's folder: made once, used again by later demos, and never anybody else's.
+//! The demo's output folder. Later demos reuse it, but a non-empty folder that no demo created is rejected.
 
 use crate::exit::{Code, Failure};
 use std::{
@@ -7,9 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Marks a folder that a demo made.
+/// Marker file that identifies a folder created by a demo.
 const MARK: &str = ".starling-demo";
-/// Files that a demo writes; `worker-*` besides. Nothing else in the folder is touched.
+/// The files that a demo writes, in addition to `worker-*`. Other files in the folder are left alone.
 const OURS: [&str; 8] = [
     "coordinator",
     "coordinator.toml",
@@ -21,16 +21,16 @@ const OURS: [&str; 8] = [
     "plot.svg",
 ];
 
-/// An empty folder that no other demo uses at the same time.
+/// An output folder that is locked against concurrent demos.
 #[derive(Debug)]
 pub(super) struct Folder {
     root: PathBuf,
-    /// Locked as long as this lives.
+    /// The marker file, which stays locked until this value is dropped.
     _mark: File,
 }
 
 impl Folder {
-    /// Creates the folder, or clears away what an earlier demo left in it.
+    /// Creates the folder, or removes the output of an earlier demo from it.
     pub(super) fn open(root: &Path) -> Result<Self, Failure> {
         let cannot =
             |error: std::io::Error| Failure::new(Code::Create, format!("--out {}: {error}", root.display()));
@@ -46,16 +46,17 @@ impl Folder {
         for name in entries.iter().filter(|name| OURS.contains(&name.as_str()) || is_worker(name)) {
             remove(&root.join(name)).map_err(cannot)?;
         }
-        // Children may be given these paths; logs and messages show them as the person wrote them.
+        // Keep the path as the user typed it, because it appears in logs and messages. Child processes may
+        // receive it too.
         Ok(Self { root: root.to_owned(), _mark: file })
     }
 
-    /// The folder itself.
+    /// Returns the folder's path.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// A path in the folder.
+    /// Returns the path of an entry in the folder.
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }

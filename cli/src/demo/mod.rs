@@ -1,7 +1,7 @@
-//! `starling demo`: a whole federation on this machine, from nothing to a trained model.
+//! `starling demo`: trains a model with a complete federation on this machine.
 //!
-//! The processes are the ones that run in earnest, with their own configuration files, which stay in
-//! the folder as examples.
+//! The demo starts the same processes as a production deployment. Their configuration files stay in the
+//! output folder as examples.
 
 mod decentralised;
 mod folder;
@@ -23,67 +23,71 @@ use proto::event::{Metrics, RunEvent};
 use serde_json::json;
 use std::{path::PathBuf, time::Instant};
 
-/// Rounds that the table at the end shows at most.
+/// Maximum number of rounds in the final table.
 const SHOWN: usize = 20;
 
-/// Runs a whole federation of real processes on this machine, from nothing to a trained model.
+/// Trains a model with a complete federation on this machine.
 ///
-/// Starts one coordinator and N workers, or N peers that need no coordinator, shows their progress, and leaves the model, its metrics, a plot
-/// and the logs in a folder. Ctrl-C stops all of them. Without --data the workers share procedural digits, which need no file. JSON: one object at the end,
-/// with run, data, model, algorithm, workers, rounds, accuracy, loss, seconds, bytes_down, bytes_up,
-/// model_digest, and the paths model_file, metrics_file, plot_file, logs.
+/// Starts a coordinator and N workers, or N peers without a coordinator, as real processes and shows their
+/// progress. Writes the model, metrics, a plot and logs to a folder. Ctrl-C stops all processes. Without
+/// --data, the demo trains on synthetic digits and needs no files.
+///
+/// JSON fields: run, data, model, algorithm, workers, rounds, accuracy, loss, eval_metrics, seconds,
+/// bytes_down, bytes_up, model_digest, model_file, metrics_file, plot_file, logs. A decentralised demo
+/// replaces workers, eval_metrics, bytes_down, bytes_up and plot_file with mode, topology, peers,
+/// bytes_sent_by_first, mass, consensus_distance and consensus_predicted.
 #[derive(Debug, clap::Args)]
 #[allow(clippy::struct_excessive_bools, reason = "flags are booleans")]
 pub(crate) struct Args {
-    /// Way in which the models are brought together
+    /// How models are aggregated
     #[arg(long, value_enum, default_value_t = ModeArg::Federated)]
     pub(crate) mode: ModeArg,
-    /// Worker processes, or peers
+    /// Number of workers or peers
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) workers: u16,
-    /// Rounds [default: depends on the data]
+    /// Number of rounds [default: depends on the data]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) rounds: Option<u64>,
-    /// A folder or file with MNIST, CIFAR-10, CIFAR-100, images, a table (.csv) or a text
+    /// File or folder with MNIST, CIFAR-10, CIFAR-100, images, a table (.csv) or text
     #[arg(long, value_name = "PATH")]
     pub(crate) data: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) reading: Reading,
-    /// Procedural digits to train on
+    /// Number of synthetic digits to train on
     #[arg(long, value_name = "N", default_value_t = 10_000, conflicts_with = "data",
           value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
     pub(crate) examples: u32,
-    /// linear, mlp, lenet, cnn, resnet18-gn, char-lstm or char-gpt [default: depends on the data]
+    /// Model: linear, mlp, lenet, cnn, resnet18-gn, char-lstm or char-gpt [default: depends on the data]
     #[arg(long, value_name = "KIND")]
     pub(crate) model: Option<String>,
-    /// fedavg, fedprox, scaffold and others; with --mode decentralised sgp, dfedavg, dfedsam and others
-    /// [default: fedavg, or sgp]
+    /// Algorithm, e.g. fedavg, fedprox or scaffold; in decentralised mode e.g. sgp, dfedavg or dfedsam
+    /// [default: fedavg or sgp]
     #[arg(long, value_name = "KIND")]
     pub(crate) algorithm: Option<String>,
-    /// With --mode decentralised: who talks to whom, see `starling topology list` [default: an exponential
-    /// graph, or base-graph where that must be undirected]
+    /// Topology in decentralised mode (see `starling topology list`) [default: an exponential graph, or
+    /// base-graph if the algorithm needs an undirected graph]
     #[arg(long, value_name = "KIND")]
     pub(crate) topology: Option<String>,
-    /// Divides the classes among workers by a Dirichlet distribution; small is heterogeneous
+    /// Dirichlet concentration for a non-IID partition by label; smaller values are more heterogeneous
     #[arg(long, value_name = "A", conflicts_with = "partition")]
     pub(crate) alpha: Option<f64>,
-    /// How the data is divided among the workers: iid, natural, dirichlet:ALPHA, pathological:CLASSES or
-    /// size:EXPONENT [default: dirichlet:0.5, natural for text]
+    /// Data partition: iid, natural, dirichlet:ALPHA, pathological:CLASSES or size:EXPONENT [default:
+    /// dirichlet:0.5, or natural for text]
     #[arg(long, value_name = "KIND")]
     pub(crate) partition: Option<PartitionArg>,
-    /// Passes over a worker's data in a round
+    /// Local epochs per round
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) epochs: Option<u32>,
     /// Learning rate
     #[arg(long)]
     pub(crate) lr: Option<f32>,
-    /// Examples in a mini-batch
+    /// Batch size
     #[arg(long, value_name = "N")]
     pub(crate) batch: Option<usize>,
-    /// Everything random derives from it: equal seeds, equal models
+    /// Random seed; the same seed produces the same model
     #[arg(long, default_value_t = 0)]
     pub(crate) seed: u64,
-    /// Folder for everything that is written; one that an earlier demo made is used again
+    /// Output folder; a folder from an earlier demo is reused
     #[arg(long, value_name = "DIR", default_value = "starling-demo")]
     pub(crate) out: PathBuf,
     /// Prints JSON instead of text
@@ -91,12 +95,12 @@ pub(crate) struct Args {
     pub(crate) json: bool,
 }
 
-/// Place of the aggregation.
+/// How a demo aggregates models.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum ModeArg {
-    /// A coordinator aggregates
+    /// A coordinator aggregates the workers' updates
     Federated,
-    /// Peers mix with their neighbours, without a coordinator
+    /// Peers average with their neighbours, without a coordinator
     Decentralised,
 }
 
@@ -111,7 +115,7 @@ struct Trained {
 /// Runs the demo.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if args.mode == ModeArg::Federated && args.topology.is_some() {
-        return Err(Failure::usage("--topology belongs to --mode decentralised"));
+        return Err(Failure::usage("--topology requires --mode decentralised"));
     }
     let planned = plan::plan(args)?;
     let folder = folder::Folder::open(&args.out)?;
@@ -141,7 +145,7 @@ async fn demo(args: &Args, planned: &Planned, folder: &folder::Folder) -> Result
     report(args, planned, &trained, folder)
 }
 
-/// Submits the run, watches it to its end, and takes its results away.
+/// Submits the run, waits for it to finish and exports its results.
 async fn train(
     args: &Args,
     fleet: &mut Fleet,
@@ -160,7 +164,7 @@ async fn train(
             run.id,
             identity.unwrap_or_default()
         );
-        board.note(&format!("ask from another terminal: {asks}"));
+        board.note(&format!("to inspect from another terminal: {asks}"));
     }
     let mut metrics = Vec::new();
     let each = |seen: RunNotice<'_>| {

@@ -1,4 +1,4 @@
-//! Plans what a demo trains: defaults that suit the data, overridden by flags, as a run file.
+//! Builds a demo's run file from defaults that suit the data and from the flags.
 
 use super::{Args, ModeArg};
 use crate::exit::{Code, Failure};
@@ -9,18 +9,18 @@ use proto::spec::{
 };
 use std::str::FromStr;
 
-/// A demo, decided.
+/// The run and data set of a demo.
 #[derive(Debug)]
 pub(super) struct Planned {
-    /// The run.
+    /// The run specification.
     pub(super) spec: RunSpec,
-    /// The data set and its name.
+    /// The data set's name and source.
     pub(super) data: (String, Source),
-    /// One line on what was read of a table or text.
+    /// A one-line summary of the loaded table or text.
     pub(super) read: Option<String>,
 }
 
-/// `--partition`.
+/// The parsed value of `--partition`.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct PartitionArg(PartitionSpec);
 
@@ -57,7 +57,8 @@ struct Defaults {
     local: LocalSpec,
 }
 
-/// Measured on the data sets that `--data` recognises; small enough for a demo on two cores.
+/// Returns defaults that were tuned on the data sets that `--data` recognises. They are small enough for two
+/// cores.
 fn defaults(info: &DataInfo, source: &Source) -> Defaults {
     let skewed = PartitionSpec::Dirichlet { alpha: 0.5, replacement: false };
     let local = LocalSpec { batch: 32, lr: 0.05, ..LocalSpec::default() };
@@ -67,7 +68,7 @@ fn defaults(info: &DataInfo, source: &Source) -> Defaults {
             rounds: 10,
             partition: skewed,
             augment: false,
-            // Files hold more examples, and steps, than the drawn digits.
+            // Real data sets have more examples, and so more steps, than the synthetic digits.
             local: if matches!(source, Source::Digits { .. }) {
                 local
             } else {
@@ -85,7 +86,7 @@ fn defaults(info: &DataInfo, source: &Source) -> Defaults {
         DataInfo::Features { .. } | DataInfo::Quantity { .. } => Defaults {
             model: ModelSpec::Mlp { hidden: vec![64] },
             rounds: 10,
-            // Numbers have no classes to be divided by.
+            // Regression data has no classes to partition by.
             partition: if let DataInfo::Quantity { .. } = info { PartitionSpec::Iid {} } else { skewed },
             augment: false,
             local,
@@ -98,13 +99,13 @@ fn defaults(info: &DataInfo, source: &Source) -> Defaults {
                 _ => PartitionSpec::Natural {},
             },
             augment: false,
-            // Speakers' shares differ by orders of magnitude: equal steps keep the rounds short.
+            // Speakers' data sizes differ by orders of magnitude. A fixed step count keeps rounds short.
             local: LocalSpec { steps: Some(40), lr: 4.0, clip: Some(5.0), ..local },
         },
     }
 }
 
-/// Recognises the data and decides everything else.
+/// Detects the data format and builds the run specification.
 pub(super) fn plan(args: &Args) -> Result<Planned, Failure> {
     let (name, source) = if let Some(path) = &args.data {
         let path = path
@@ -172,7 +173,7 @@ fn spec(args: &Args, dataset: &str, source: &Source, info: &DataInfo) -> Result<
             lr: args.lr.unwrap_or(local.lr),
             ..local
         },
-        // All take part; a worker whose share is empty must not hold up the others.
+        // All workers take part, but one with an empty shard must not block the others.
         cohort: CohortSpec {
             min_workers: workers,
             min_updates: workers.div_ceil(2),
@@ -193,7 +194,7 @@ fn spec(args: &Args, dataset: &str, source: &Source, info: &DataInfo) -> Result<
     Ok(spec)
 }
 
-/// Over which graph a demo's peers mix.
+/// Returns the topology given by `--topology`, or a default that suits the algorithm.
 fn topology(args: &Args, algorithm: &str) -> TopologySpec {
     let symmetric = gossip::rules::RULES
         .iter()
@@ -201,7 +202,7 @@ fn topology(args: &Args, algorithm: &str) -> TopologySpec {
     let kind = match &args.topology {
         Some(given) => given.as_str(),
         None if algorithm == "adpsgd" => "random-pair",
-        // The same neighbours in every round.
+        // These algorithms need the same neighbours in every round.
         None if ["choco-sgd", "qdfedavgm"].contains(&algorithm) => "ring",
         None if algorithm == "relaysgd" => "path",
         None if symmetric => "base-graph",
@@ -211,13 +212,13 @@ fn topology(args: &Args, algorithm: &str) -> TopologySpec {
     TopologySpec::new(kind, usize::from(args.workers))
 }
 
-/// A model by its kind, with the defaults of its own keys.
+/// Returns the model of the given kind with its default settings.
 fn model_of(kind: &str) -> Result<ModelSpec, Failure> {
     serde_json::from_value(serde_json::json!({ "kind": kind }))
         .map_err(|error| Failure::usage(format!("--model: {}", proto::nearest::explain(&error.to_string()))))
 }
 
-/// A data set's name as run files allow it.
+/// Sanitises a data set name for use in a run file.
 fn run_name(name: &str) -> String {
     let clean: String = name
         .chars()
@@ -228,18 +229,18 @@ fn run_name(name: &str) -> String {
 }
 
 impl Planned {
-    /// The run file.
+    /// Serialises the run file.
     pub(super) fn to_toml(&self) -> Result<String, Failure> {
         toml::to_string(&self.spec)
             .map_err(|error| Failure::internal(format!("cannot write the run file: {error}")))
     }
 
-    /// The model's kind, as run files name it.
+    /// Returns the model kind as written in run files.
     pub(super) fn model_kind(&self) -> String {
         tag(&self.spec.model)
     }
 
-    /// One sentence about what is about to happen.
+    /// Returns a short description of the demo, printed before it starts.
     pub(super) fn describe(&self, workers: u16) -> String {
         let RunSpec { rounds, seed, algorithm, data, .. } = &self.spec;
         let partition = match &data.partition {

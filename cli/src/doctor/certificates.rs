@@ -1,4 +1,5 @@
-//! Files of keys and certificates: there, whole, private, for the right holder, and not ended.
+//! Checks that key and certificate files exist, are intact and private, belong to the right holder and have
+//! not expired.
 
 use super::Report;
 use crate::table::instant;
@@ -9,11 +10,11 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 const DAY_S: u64 = 24 * 3600;
 
-/// Advice about an authority that ends.
-const NEW_AUTHORITY: &str = "make a new authority with `starling ca init`; everybody must enrol with it, so do it \
-                             before this one ends";
+/// Advice for an expiring authority.
+const NEW_AUTHORITY: &str = "create a new authority with `starling ca init` before this one expires; all \
+    members must enrol again";
 
-/// The authority's file of a coordinator, and what it can issue.
+/// Checks the coordinator's authority file and that it can issue a certificate for the configured hosts.
 pub(super) fn authority(report: &mut Report, tls: &Tls, now: u64) {
     let file = tls.authority.display();
     let authority = match Authority::load(&tls.authority) {
@@ -24,7 +25,7 @@ pub(super) fn authority(report: &mut Report, tls: &Tls, now: u64) {
             return report.fail("authority", &error, &advice(&error, otherwise));
         }
     };
-    report.ok("authority", format!("{file}, private; its key belongs to it"));
+    report.ok("authority", format!("{file}, private; the key matches the certificate"));
     if !life(report, "authority's life", validity(authority.certificate()), now, NEW_AUTHORITY) {
         return;
     }
@@ -35,14 +36,18 @@ pub(super) fn authority(report: &mut Report, tls: &Tls, now: u64) {
     }
 }
 
-/// A worker's certificate; `None`: there is none that can be used.
+/// Checks a worker's certificate. Returns `None` if there is no usable certificate.
 pub(super) fn worker(report: &mut Report, config: &::worker::Config, now: u64) -> Option<Bundle> {
     let file = config.identity_file();
     if !file.exists() && config.token.is_some() {
-        report.ok("certificate", format!("{} is not there yet; the token gets it", file.display()));
+        report.ok(
+            "certificate",
+            format!("{} does not exist yet; the worker will enrol with its token", file.display()),
+        );
         return None;
     }
-    let get = "let an operator run `starling token create --role worker`, and start once with STARLING__TOKEN set \
+    let get = "ask an operator to run `starling token create --role worker`, and start once with \
+        STARLING__TOKEN set \
                to what it prints";
     let bundle = load(report, &file, get)?;
     let holder = bundle.identity();
@@ -56,22 +61,23 @@ pub(super) fn worker(report: &mut Report, config: &::worker::Config, now: u64) -
             "correct `name` or `identity`, or remove the file and enrol with a token",
         );
     }
-    let renew = "a running worker renews it by itself after two thirds of its life: start it, or look for \
-                 `was not renewed` in its log; when it has ended, enrol with a new token";
+    let renew = "a running worker renews it automatically after two thirds of its lifetime: start it, or look for \
+                 `was not renewed` in its log; if it has expired, enrol with a new token";
     lives(report, &bundle, now, renew);
     Some(bundle)
 }
 
-/// A person's or a program's certificate.
+/// Checks the certificate of an operator or observer.
 pub(super) fn client(report: &mut Report, file: &Path, now: u64) -> Option<Bundle> {
-    let get = "`starling ca init` writes the first operator's, `starling identity enrol` gets others";
+    let get = "`starling ca init` creates the first operator's certificate, and `starling identity enrol` \
+        obtains others";
     let bundle = load(report, file, get)?;
     let holder = bundle.identity();
     if matches!(holder.role, Role::Operator | Role::Observer) {
         report.ok("holder", holder);
     } else {
         let advice = "use the certificate of an operator or an observer";
-        report.fail("holder", format!("{holder} may not ask for runs"), advice);
+        report.fail("holder", format!("{holder} is not allowed to access runs"), advice);
     }
     lives(report, &bundle, now, "enrol again with a token from an operator: `starling identity enrol`");
     Some(bundle)
@@ -80,7 +86,7 @@ pub(super) fn client(report: &mut Report, file: &Path, now: u64) -> Option<Bundl
 fn load(report: &mut Report, file: &Path, get: &str) -> Option<Bundle> {
     match Bundle::load(file) {
         Ok(Some(bundle)) => {
-            report.ok("certificate", format!("{}, private; its key belongs to it", file.display()));
+            report.ok("certificate", format!("{}, private; the key matches the certificate", file.display()));
             return Some(bundle);
         }
         Ok(None) => report.fail("certificate", format!("{}: no such file", file.display()), get),
@@ -103,14 +109,14 @@ fn lives(report: &mut Report, bundle: &Bundle, now: u64, renew: &str) {
     life(report, "authority's life", validity(bundle.authority()), now, NEW_AUTHORITY);
 }
 
-/// Beginning and end of a certificate's (DER) validity: seconds since 1970.
+/// Returns the start and end of a DER certificate's validity in Unix seconds.
 fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| error.to_string())?;
     let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
     Ok((seconds(parsed.validity().not_before), seconds(parsed.validity().not_after)))
 }
 
-/// Whether a certificate has not ended; warns in the last third of its life.
+/// Returns whether a certificate is unexpired. Warns during the last third of its lifetime.
 fn life(
     report: &mut Report,
     what: &str,
@@ -126,14 +132,14 @@ fn life(
         }
     };
     let Some(left) = until.checked_sub(now).filter(|left| *left > 0) else {
-        report.fail(what, format!("it ended at {}", instant(until)), advice);
+        report.fail(what, format!("it expired at {}", instant(until)), advice);
         return false;
     };
     let left_text =
         if left < 2 * DAY_S { format!("{} hours", left / 3600) } else { format!("{} days", left / DAY_S) };
     let text = format!("{left_text} left, until {}", instant(until));
     if left.saturating_mul(3) < until.saturating_sub(from) {
-        report.warn(what, format!("{text}: less than a third of its life"), advice);
+        report.warn(what, format!("{text}: less than a third of its lifetime"), advice);
     } else {
         report.ok(what, text);
     }

@@ -1,4 +1,4 @@
-//! Whether what a process keeps can be written, and the data that it names can be read.
+//! Checks that a process can write its state and read its data sets.
 
 use super::Report;
 use crate::table;
@@ -10,12 +10,12 @@ use std::{
     path::Path,
 };
 
-/// Free space below which the store may fail within a few models.
+/// Free space in bytes below which the store may fill up within a few models.
 const SPACE: u64 = 1 << 30;
-/// Characters in a sequence of text; any will do to see the shape.
+/// Text sequence length. Any value works for checking the shape.
 const SEQUENCE: usize = 80;
 
-/// A folder that a process keeps things in: there, or can be made; writable; with space left.
+/// Checks that a state folder exists or can be created, is writable and has free space.
 pub(super) fn folder(report: &mut Report, what: &str, path: &Path) {
     let exists = path.exists();
     let place = path.ancestors().map(named).find(|place| place.exists()).unwrap_or(Path::new("."));
@@ -31,16 +31,16 @@ pub(super) fn folder(report: &mut Report, what: &str, path: &Path) {
     }
     match rustix::fs::statvfs(place) {
         Ok(of) => space(report, of.f_bavail.saturating_mul(of.f_frsize)),
-        Err(error) => report.warn("free space", format!("{shown}: {error}"), "look with `df`"),
+        Err(error) => report.warn("free space", format!("{shown}: {error}"), "check with `df`"),
     }
 }
 
-/// The current folder has no name among a relative path's ancestors.
+/// Maps the empty path, which is the last ancestor of a relative path, to the current folder.
 fn named(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new(".") } else { path }
 }
 
-/// Writes and syncs a small file without a name, which is gone when it is closed.
+/// Writes and syncs a small anonymous file, which is removed when it is closed.
 fn try_write(folder: &Path) -> io::Result<()> {
     let mut file = tempfile::tempfile_in(folder)?;
     file.write_all(&[0x5a; 4096])?;
@@ -57,7 +57,7 @@ pub(super) fn space(report: &mut Report, free: u64) {
     }
 }
 
-/// The shape of each data set.
+/// Checks that each data set can be read, and reports its shape.
 pub(super) fn data_sets(report: &mut Report, sources: &BTreeMap<String, Source>) {
     for (name, source) in sources {
         let what = format!("data `{name}`");
@@ -84,7 +84,7 @@ pub(super) fn data_sets(report: &mut Report, sources: &BTreeMap<String, Source>)
     }
 }
 
-/// Whether a run file that says what is predicted makes the table readable.
+/// Returns true if the table becomes readable when a run file sets `data.predicts`.
 fn is_for_runs_to_say(source: &Source) -> bool {
     let run = DataSpec { predicts: Some(Predicts::Number), ..DataSpec::default() };
     matches!(source, Source::Table(_)) && source.load_both(&run).is_ok()

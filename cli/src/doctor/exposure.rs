@@ -34,7 +34,8 @@ pub(super) fn check(report: &mut Report, config: &Config) {
     }
     let ledgers = config.ledger_names();
     for name in config.budgets.keys().filter(|name| !ledgers.contains(*name)) {
-        let advice = "right if a script starts this worker with that model; otherwise correct the name";
+        let advice =
+            "this is expected if a script starts this worker with that model; otherwise correct the name";
         report.warn(&format!("budget `{name}`"), "it names no data set and no [model] section", advice);
     }
     let failures = if config.hides_failures() {
@@ -59,7 +60,8 @@ fn submitters(policy: &Policy) -> String {
     format!("{who} can start a run here, {approval}")
 }
 
-/// What leaves of the records that are charged to `ledger`. `dataset`: the configured data set, if they are one.
+/// Describes what is disclosed about the records charged to `ledger`. `dataset` names their data set, if one
+/// is configured.
 fn exposure(config: &Config, policy: &Policy, ledger: &str, dataset: Option<&String>) -> String {
     if let Some(budget) = config.budgets.get(ledger) {
         return format!(

@@ -1,5 +1,5 @@
-//! `starling doctor`: checks a configuration and its surroundings, one line a check, before a process is
-//! started or when one does not work. It changes nothing.
+//! `starling doctor`: read-only checks of a configuration and its environment, for use before starting a
+//! process or when troubleshooting one.
 
 mod certificates;
 mod clock;
@@ -28,31 +28,33 @@ use std::{
     sync::Arc,
 };
 
-/// Checks configuration, certificates, clock, disk and the way to the coordinator, and says what to do. For a worker it also
-/// states what an operator can learn about its records.
+/// Diagnoses problems with configuration, certificates, clock, disk and connectivity.
 ///
-/// One line a check: `ok`, `warn` or `fail`, what, and what to do. The exit code is 1 if a check failed.
+/// Prints one line per check with its result (`ok`, `warn` or `fail`), details and advice. For a worker, it
+/// also reports what an operator can learn about the worker's records. Exits with 1 if any check fails.
+///
+/// JSON fields (one object per check): check, result, detail, advice.
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("subject").required(true).multiple(true)))]
 pub(crate) struct Args {
-    /// The configuration of a coordinator on this machine
+    /// Configuration file of a coordinator on this machine
     #[arg(long, value_name = "FILE", group = "subject")]
     coordinator_config: Option<PathBuf>,
-    /// The configuration of a worker on this machine
+    /// Configuration file of a worker on this machine
     #[arg(long, value_name = "FILE", group = "subject")]
     worker_config: Option<PathBuf>,
-    /// The coordinator to reach as a client
+    /// Coordinator to connect to as a client
     #[arg(long, value_name = "URL", env = "STARLING_COORDINATOR", group = "subject")]
     coordinator: Option<String>,
-    /// Your key and certificate as a client
+    /// Your client key and certificate
     #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY", group = "subject")]
     identity: Option<PathBuf>,
-    /// Prints JSON: one object a line, with check, result, detail, advice
+    /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
 }
 
-/// How a check ended.
+/// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
@@ -61,13 +63,13 @@ enum Verdict {
     Fail,
 }
 
-/// One check.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Finding {
     check: String,
     result: Verdict,
     detail: String,
-    /// Advice to the reader; empty if there is nothing to do.
+    /// The suggested fix, or empty if no action is needed.
     advice: String,
 }
 
@@ -108,13 +110,13 @@ impl Report {
     }
 
     fn push(&mut self, result: Verdict, what: &str, detail: &dyn Display, advice: &str) {
-        // A check is one line, whatever an error says.
+        // Collapse multi-line errors, so that each check prints one line.
         let detail = detail.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         let check = format!("{} {what}", self.subject);
         self.findings.push(Finding { check, result, detail, advice: advice.to_owned() });
     }
 
-    /// Reports whether a configuration can be read, and gives what it holds.
+    /// Records whether the configuration could be read, and returns it if so.
     fn configuration<T>(&mut self, file: &Path, read: Result<T, Failure>) -> Option<T> {
         match read {
             Ok(config) => {
@@ -129,13 +131,14 @@ impl Report {
         }
     }
 
-    /// Whether an address of this machine can be listened on.
+    /// Checks that a local address can be bound.
     fn listens(&mut self, what: &str, address: SocketAddr) {
         match std::net::TcpListener::bind(address) {
             Ok(_) => self.ok(what, format!("{address} is free")),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 let advice = format!(
-                    "right if this {} runs already; otherwise end the other program or choose another port",
+                    "this is expected if this {} runs already; otherwise stop the other program or choose \
+                     another port",
                     self.subject
                 );
                 self.warn(what, format!("{address} is in use"), &advice);
@@ -148,7 +151,7 @@ impl Report {
     }
 }
 
-/// Checks what was asked for.
+/// Runs `starling doctor`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let findings = life::runtime()?.block_on(examine(args));
     for finding in &findings {
@@ -178,7 +181,8 @@ async fn examine(args: &Args) -> Vec<Finding> {
     findings
 }
 
-/// Coordinator that a client asks: the one named, otherwise that of the worker's file.
+/// Returns the coordinator URL for the client checks: from the flag, the worker's configuration or the
+/// default.
 fn coordinator_asked(args: &Args) -> String {
     let of_worker = |file: &PathBuf| {
         let config = Layers::read(file).and_then(|layers| crate::worker::configure(&layers)).ok()?;
@@ -200,7 +204,7 @@ fn coordinator(file: &Path) -> Vec<Finding> {
         }
         None => {
             let advice = "use [tls], or be sure that you trust everyone on this network";
-            report.warn("encryption", "none; whoever reaches it can read and change models", advice);
+            report.warn("encryption", "none; anyone who can reach it can read and change models", advice);
         }
     }
     report.listens("address", settings.listen);
@@ -213,7 +217,7 @@ fn coordinator(file: &Path) -> Vec<Finding> {
     report.findings
 }
 
-/// `beside_coordinator`: whether this machine has a coordinator, too.
+/// Checks a worker. `beside_coordinator` is true if a coordinator also runs on this machine.
 async fn worker(file: &Path, beside_coordinator: bool) -> Vec<Finding> {
     let mut report = Report::new("worker");
     let read = Layers::read(file).and_then(|layers| crate::worker::configure(&layers));
@@ -264,9 +268,9 @@ async fn client(url: &str, identity: Option<&Path>) -> Vec<Finding> {
         Some(file) => certificates::client(&mut report, file, now),
         None if is_plain => None,
         None => {
-            let advice = "give --identity FILE: `starling ca init` writes the first operator's, `starling \
-                          identity enrol` gets others";
-            report.fail("certificate", "none was given, and the coordinator wants to know who asks", advice);
+            let advice = "give --identity FILE: `starling ca init` creates the first operator's \
+                certificate, and `starling identity enrol` obtains others";
+            report.fail("certificate", "none was given, and the coordinator requires one", advice);
             None
         }
     };

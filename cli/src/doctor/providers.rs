@@ -1,10 +1,10 @@
-//! Providers of models that a worker may ask. None is asked here: that would cost somebody money.
+//! Checks a worker's model providers. No query is sent, because queries cost money.
 
 use super::Report;
 use ::worker::{Config, provider};
 use page::table::count;
 
-/// Checks keys and budgets.
+/// Checks each provider's API key and query budget.
 pub(super) fn check(report: &mut Report, config: &Config) {
     for (name, provider) in &config.providers {
         let what = format!("provider {name}");
@@ -21,10 +21,15 @@ pub(super) fn check(report: &mut Report, config: &Config) {
             }
             Ok(used) => {
                 let detail = format!("{} of {} queries used", count(used), count(limit));
-                report.warn(&what, detail, "runs that ask it are declined; allow for more with `queries`");
+                report.warn(
+                    &what,
+                    detail,
+                    "runs that use this provider are declined; raise `queries` to \
+                    allow more",
+                );
             }
             Err(error) => {
-                let advice = "put the right file back: nobody else knows how much was asked";
+                let advice = "restore the file: it is the only record of the queries used";
                 report.fail(&what, format!("its budget cannot be read: {error}"), advice);
             }
         }

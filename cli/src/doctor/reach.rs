@@ -1,5 +1,5 @@
-//! The way to a coordinator, step by step, so that the step that fails says what is wrong: the name, the
-//! port, the handshake, health, and whether this identity may call.
+//! Checks connectivity to a coordinator one step at a time: DNS, TCP, the TLS handshake, health and
+//! authorisation. The first failing step identifies the problem.
 
 use super::{
     Report,
@@ -23,11 +23,11 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-/// Each step may take so long.
+/// Timeout for each step.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Walks the way to `url` until a step fails. `role`: of the identity that `route` shows, if it shows one.
-/// Returns the coordinator's time if it told it.
+/// Runs the connectivity checks for `url` until one fails. `role` is the role of the identity that `route`
+/// presents, if any. Returns the coordinator's time if it was reported.
 pub(super) async fn check(
     report: &mut Report,
     url: &str,
@@ -46,7 +46,7 @@ pub(super) async fn check(
     let route = match route {
         Ok(route) => route,
         Err(why) => {
-            report.warn("handshake", format!("cannot be tried: {why}"), "mend that first");
+            report.warn("handshake", format!("cannot be tried: {why}"), "fix that first");
             return None;
         }
     };
@@ -55,7 +55,7 @@ pub(super) async fn check(
     } else if is_loopback(host) {
         report.ok("handshake", "none: plaintext to this machine");
     } else {
-        let advice = "use https://, or be sure that you trust everyone on the way";
+        let advice = "use https://, or be sure that you trust everyone on the network path";
         report.warn("handshake", "none: plaintext to another machine", advice);
     }
     let channel = match route.endpoint() {
@@ -70,7 +70,7 @@ pub(super) async fn check(
     told
 }
 
-/// Addresses of a host, for people.
+/// Resolves a host and returns its addresses formatted for display.
 async fn resolve(report: &mut Report, host: &str, port: u16) -> Option<String> {
     let found = timeout(PATIENCE, lookup_host((host, port))).await;
     let error = match found.map_err(io::Error::from).flatten() {
@@ -90,7 +90,7 @@ async fn connect(report: &mut Report, host: &str, port: u16) -> Option<()> {
     let outward = Outward::from_environment();
     let (shown, advice) = if outward.is_direct(host) {
         let advice = "start the coordinator there, check its `listen` (127.0.0.1 is reached from its own \
-                      machine only), and that no firewall is between";
+                      machine only), and that no firewall blocks the connection";
         (resolve(report, host, port).await?, advice)
     } else {
         let advice = "see whether the proxy lets connections to this port through, or add the host to `no_proxy` if \
@@ -114,7 +114,10 @@ async fn shake_hands(report: &mut Report, route: &Route, uri: &Uri) -> Option<()
     let shaken = timeout(PATIENCE, route.connector().call(uri.clone())).await;
     match shaken.map_err(io::Error::from).flatten() {
         Ok(_) => {
-            report.ok("handshake", "TLS 1.3; the coordinator's certificate is of the expected authority");
+            report.ok(
+                "handshake",
+                "TLS 1.3; the coordinator's certificate was issued by the expected authority",
+            );
             Some(())
         }
         Err(error) => {
@@ -128,7 +131,7 @@ fn handshake_advice(error: &io::Error) -> &'static str {
     use rustls::{CertificateError as Bad, Error};
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(Bad::UnknownIssuer | Bad::BadSignature)) => {
-            "the coordinator is of another authority than this identity: check the address, or enrol with a \
+            "the coordinator uses another authority than this identity: check the address, or enrol with a \
              token of this coordinator"
         }
         Some(Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. })) => {
@@ -141,7 +144,8 @@ fn handshake_advice(error: &io::Error) -> &'static str {
     }
 }
 
-/// `None`: it does not answer. Otherwise its time, if it told it.
+/// Checks the health service. Returns `None` if it does not respond, and otherwise the coordinator's time if
+/// reported.
 async fn health(report: &mut Report, channel: &Channel, is_plain: bool) -> Option<Option<ClockReading>> {
     let mut request = Request::new(HealthCheckRequest { service: String::new() });
     request.set_timeout(limits::CALL);
@@ -150,7 +154,8 @@ async fn health(report: &mut Report, channel: &Channel, is_plain: bool) -> Optio
         Err(status) => {
             let text = chain(&status);
             let advice = if text.contains("alert") {
-                "the coordinator refuses this certificate: it has ended, or is of another authority; enrol again"
+                "the coordinator refuses this certificate: it has expired, or was issued by another \
+                 authority; enrol again"
             } else if is_plain {
                 "check that it is a coordinator that listens there; use https:// if it serves TLS"
             } else {
@@ -173,7 +178,7 @@ async fn health(report: &mut Report, channel: &Channel, is_plain: bool) -> Optio
     Some(told)
 }
 
-/// A call that this identity may make and that changes nothing.
+/// Checks authorisation with a read-only call that this role may make.
 async fn call(report: &mut Report, channel: Channel, role: Option<Role>) {
     let answer: Result<(), Status> = match role {
         None => {
@@ -185,7 +190,7 @@ async fn call(report: &mut Report, channel: Channel, role: Option<Role>) {
             let mut request = Request::new(nothing);
             request.set_timeout(limits::CALL);
             match FleetClient::new(channel).fetch(request).await {
-                // It looked for a vector that does not exist.
+                // The call was authorised, and the requested vector does not exist, as expected.
                 Err(status) if status.code() == Code::NotFound => Ok(()),
                 other => other.map(drop),
             }

@@ -3,13 +3,13 @@
 use super::Report;
 use ::worker::{config::is_loopback, secure::Secure};
 
-/// Whether a worker's coordinator is on its own machine, as far as the address tells.
+/// Returns true if the worker's coordinator address is a loopback address.
 pub(super) fn is_beside(config: &::worker::Config) -> bool {
     let uri = config.coordinator.parse::<tonic::transport::Uri>().ok();
     uri.and_then(|uri| uri.host().map(is_loopback)).unwrap_or_default()
 }
 
-/// Checks `[secure]` of a worker.
+/// Checks a worker's `[secure]` section.
 pub(super) fn check(report: &mut Report, settings: &Secure, beside_coordinator: bool) {
     const WHAT: &str = "secure aggregation";
     match settings.read_known() {
@@ -18,8 +18,8 @@ pub(super) fn check(report: &mut Report, settings: &Secure, beside_coordinator: 
             report.ok(WHAT, format!("only with the {} workers of `secure.known`", known.len()));
         }
         Ok(None) if beside_coordinator => {
-            let detail = "the coordinator is on this machine, and whoever runs it may read the secret: with workers that it \
-                          invents it could see single updates";
+            let detail = "the coordinator is on this machine, and its operator may be able to read the \
+                secret: with fake workers it could see single updates";
             let advice = "let the owners exchange what `starling worker fingerprint` prints, by telephone or on paper, and \
                           each name a file with it as `known` under [secure]";
             report.warn(WHAT, detail, advice);

@@ -1,4 +1,4 @@
-//! Good and bad cases of each check, and the way to a real coordinator.
+//! Tests passing and failing cases of each check, including connectivity to a real coordinator.
 
 use super::*;
 use crate::{ca, host::Host};
@@ -16,7 +16,7 @@ fn find<'a>(findings: &'a [Finding], check: &str) -> &'a Finding {
     named.unwrap_or_else(|| panic!("no check `{check}` among {findings:#?}"))
 }
 
-/// A check went wrong as expected, in words that help.
+/// Asserts that a check has the given result and that its detail and advice contain the given text.
 fn assert_bad(findings: &[Finding], check: &str, result: Verdict, detail: &str, advice: &str) {
     let finding = find(findings, check);
     assert_eq!(finding.result, result, "{finding:?}");
@@ -24,7 +24,7 @@ fn assert_bad(findings: &[Finding], check: &str, result: Verdict, detail: &str, 
     assert_eq!(finding.text().lines().count(), 1);
 }
 
-/// But for the disk's free space, which is not the test's.
+/// Asserts that all checks passed, except free disk space, which the test does not control.
 fn assert_all_ok(findings: &[Finding]) {
     for finding in findings.iter().filter(|finding| !finding.check.ends_with("free space")) {
         assert_eq!(finding.result, Verdict::Ok, "{finding:?}");
@@ -38,7 +38,7 @@ fn write(folder: &TempDir, name: &str, text: &str) -> PathBuf {
     path
 }
 
-/// An authority and its first operator, with lives in seconds.
+/// Creates an authority and its first operator, with lifetimes in seconds.
 fn authority(folder: &TempDir, life_s: u64, operator_s: u64) -> (Authority, ca::Made) {
     let made = ca::make(&folder.path().join("ca"), "test", "anna", life_s, operator_s).unwrap();
     (Authority::load(&made.authority).unwrap(), made)
@@ -147,7 +147,7 @@ fn an_authority_that_ends_is_seen_before() {
     let life = "coordinator authority's life";
     assert_bad(&late, life, Verdict::Warn, "less than a third", "starling ca init");
     let ended = examine_authority(file, &["a.example"], now + 91 * DAY_S);
-    assert_bad(&ended, life, Verdict::Fail, "ended at", "starling ca init");
+    assert_bad(&ended, life, Verdict::Fail, "expired at", "starling ca init");
     assert_bad(
         &examine_authority(file, &["höst"], now),
         "coordinator hosts",
@@ -186,7 +186,7 @@ fn a_certificate_is_of_its_key_its_holder_and_its_time() {
     let life = "worker certificate's life";
     assert_eq!(find(&findings, life).detail.split(" left").next(), Some("30 days"));
     assert_bad(&at(now + 21 * DAY_S).0, life, Verdict::Warn, "9 days left", "renews");
-    assert_bad(&at(now + 31 * DAY_S).0, life, Verdict::Fail, "ended at", "new token");
+    assert_bad(&at(now + 31 * DAY_S).0, life, Verdict::Fail, "expired at", "new token");
 
     let whole = fs::read_to_string(&file).unwrap();
     for (role, name) in [(Role::Worker, "w2"), (Role::Operator, "w1")] {
@@ -281,7 +281,7 @@ fn a_table_whose_runs_may_say_what_is_predicted_is_no_failure() {
     assert_bad(&report.findings, "worker data `ward`", Verdict::Warn, "column days", "run files");
 }
 
-/// A coordinator with an authority; without one: plaintext.
+/// Starts a coordinator, in plaintext if `tls` is `None`.
 async fn serve(data: &Path, tls: Option<Tls>, stop: CancellationToken) -> SocketAddr {
     let config = ::coordinator::Config { data_dir: data.to_owned(), tls, ..::coordinator::Config::default() };
     let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));
@@ -338,7 +338,7 @@ async fn the_way_to_a_real_coordinator() {
     let ended_file = folder.path().join("ended.pem");
     ended.unwrap().save(&ended_file).unwrap();
     let findings = client(&url, Some(&ended_file)).await;
-    assert_bad(&findings, "client certificate's life", Verdict::Fail, "ended at", "enrol");
+    assert_bad(&findings, "client certificate's life", Verdict::Fail, "expired at", "enrol");
     assert_bad(&findings, "client health", Verdict::Fail, "Expired", "refuses this certificate");
     stop.cancel();
 }

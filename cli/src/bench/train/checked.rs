@@ -1,4 +1,4 @@
-//! Whether a GPU computes what the CPU does.
+//! `starling bench train --check`: verifies GPU results against the CPU.
 
 use crate::{
     exit::{Code, Failure},
@@ -7,7 +7,7 @@ use crate::{
 use engine::cuda::{self, Choice, Finding};
 use serde_json::json;
 
-/// Compares; with `json` a line for each comparison, else for each that fails.
+/// Runs all comparisons. Prints each one with `json`, and otherwise only the failures and a summary.
 pub(super) fn check(choice: Choice, json: bool) -> Result<(), Failure> {
     let choice = if let Choice::Cuda(_) = choice { choice } else { Choice::Cuda(0) };
     let device = choice.open().map_err(|reason| Failure::new(Code::NotFound, reason))?;

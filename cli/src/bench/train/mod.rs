@@ -11,53 +11,52 @@ use engine::cuda::{Choice, Placement, Precision};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::path::PathBuf;
 
-/// Measures training steps (forward, backward, update) on one fixed batch.
+/// Measures training steps (forward pass, backward pass, update) on one fixed batch.
 ///
-/// JSON: one object a line for each model, batch and number of threads, with model, batch, threads,
-/// device, parameters, steps, wall_ms_median, wall_ms_min, processor_ms (of a step, all threads),
-/// memory_bytes (what the process grew by while it trained); with --against-torch also torch (an object
-/// with the same fields and version), wall_ratio (of the medians) and processor_ratio; below 1 the
-/// engine is faster.
+/// JSON fields (one object per model, batch size and thread count): model, batch, threads, device,
+/// parameters, steps, wall_ms_median, wall_ms_min, processor_ms (per step, all threads), memory_bytes (growth
+/// of the process during training). --against-torch adds torch (the same fields, plus version), wall_ratio
+/// (of the medians) and processor_ratio. A ratio below 1 means that Starling's engine is faster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Models, by their short names: mlp, lenet, cnn-28, cnn-32, char-lstm, char-gpt, resnet18-gn
+    /// Models: mlp, lenet, cnn-28, cnn-32, char-lstm, char-gpt, resnet18-gn
     #[arg(long, value_name = "M,…", value_delimiter = ',', default_values = train::NAMES)]
     models: Vec<String>,
     /// Batch sizes
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [50_u16],
           value_parser = clap::value_parser!(u16).range(1..=4096))]
     batch: Vec<u16>,
-    /// Numbers of threads
+    /// Thread counts to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [1_u16, 2],
           value_parser = clap::value_parser!(u16).range(1..=512))]
     threads: Vec<u16>,
-    /// Where the step runs: cpu, cuda or cuda:N
+    /// Device: cpu, cuda or cuda:N
     #[arg(long, value_name = "DEVICE", default_value_t = Choice::Cpu)]
     device: Choice,
-    /// On a GPU, what products are computed in
+    /// Precision of matrix products on a GPU
     #[arg(long, value_name = "P,…", value_delimiter = ',', default_values_t = [Precision::F32])]
     precision: Vec<Precision>,
-    /// On a GPU, clients that train side by side; a step's time is the time of all by all their steps
+    /// Clients to train concurrently on a GPU; step time is the total time divided by the total steps
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_values_t = [1_u16],
           value_parser = clap::value_parser!(u16).range(1..=64))]
     clients: Vec<u16>,
-    /// Compares what a GPU computes with the CPU instead of measuring: every operation, every model, every
-    /// kind of local step; exit code 1 if one differs
+    /// Verifies every operation, model and kind of local step on the GPU against the CPU instead of
+    /// measuring; exits with 1 on a mismatch
     #[arg(long)]
     check: bool,
-    /// Seconds of steps for each row, at least three steps
+    /// Time to spend on each row, in seconds; at least three steps are run
     #[arg(long, value_name = "S", default_value_t = 3.0, value_parser = seconds)]
     seconds: f64,
-    /// Measures PyTorch in turns with the engine and prints the ratio
+    /// Also measures PyTorch, alternating with the engine, and prints the ratio
     #[arg(long)]
     against_torch: bool,
-    /// The Python that has PyTorch
+    /// Python interpreter that has PyTorch installed
     #[arg(long, value_name = "FILE", default_value = "python3", requires = "against_torch")]
     python: PathBuf,
     /// Prints JSON instead of text
     #[arg(long)]
     json: bool,
-    /// Case as JSON, for the measured process itself
+    /// The case to measure, as JSON; used internally by the benchmark subprocess
     #[arg(long, hide = true)]
     serve: Option<String>,
 }
@@ -85,7 +84,7 @@ fn seconds(text: &str) -> Result<f64, String> {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub(crate) fn measure(args: &Args) -> Result<(), Failure> {
     if let Some(case) = &args.serve {
         return Ok(train::serve(case, &mut |reply| Ok(output::line(reply)?))?);
