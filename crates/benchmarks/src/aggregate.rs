@@ -1,6 +1,7 @@
-//! How far aggregation is from what memory allows: the coordinator's fixed-point fold against a pass
-//! that moves the same bytes (reads the update, reads and writes the sum) and computes nothing but an
-//! integer addition. Both run in turns, in this process, on all cores.
+//! Compares the speed of aggregation with the memory bandwidth limit.
+//!
+//! The coordinator's fixed-point accumulation is timed against a baseline pass that moves the same bytes but
+//! only adds integers. The two run alternately in this process, on all cores.
 
 use crate::{BenchmarkError, FailureKind, Size, process};
 use algorithms::{
@@ -13,17 +14,18 @@ use std::{hint::black_box, time::Instant};
 
 const FOLD: Fold = Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One };
 const FACTS: UploadFacts = UploadFacts { examples: 600, steps: 12, lr: 0.05 };
-/// Scalars of a block, as in the coordinator's fold: 256 KiB of sum and update together.
+/// Elements per block, as in the coordinator's accumulator. A block fits in 256 KiB for the sum and the
+/// update together.
 const BLOCK: usize = 16 * 1024;
 
 /// Size of the aggregation benchmark.
 #[derive(Debug, Clone)]
 pub struct AggregateOptions {
-    /// Updates in a round.
+    /// Number of updates per round.
     pub updates: u16,
-    /// Scalars in an update.
+    /// Number of parameters per update.
     pub parameters: Size,
-    /// Times that both are measured.
+    /// Number of timed repetitions.
     pub repeats: u16,
 }
 
@@ -46,7 +48,7 @@ pub fn measure(options: &AggregateOptions) -> Result<AggregateReport, BenchmarkE
         let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
         return Err(BenchmarkError::new(FailureKind::Failed, message));
     }
-    // Two different updates, in turns: one alone could stay in the cache if it is small.
+    // Alternate between two updates, because a single small update could stay in the cache.
     let updates: Vec<Vec<f32>> = (0..2).map(|u| noise(size, u)).collect();
     let mut accumulators = [Accumulator::new(FOLD, size)];
     let mut plain = vec![0_i64; size];
@@ -75,7 +77,7 @@ fn noise(size: usize, update: u64) -> Vec<f32> {
     (0..size as u64).map(|i| (seed::unit(seed::mix(i ^ (update << 40))) as f32 - 0.5) * 0.01).collect()
 }
 
-/// The plain pass: reads the update, reads and writes the sums, adds integers.
+/// Runs the baseline pass, which adds the raw bits of the update to the sums as integers.
 fn add(sum: &mut [i64], update: &[f32]) {
     sum.par_chunks_mut(BLOCK).zip(update.par_chunks(BLOCK)).for_each(|(sum, update)| {
         for (sum, x) in sum.iter_mut().zip(update) {

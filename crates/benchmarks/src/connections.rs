@@ -1,5 +1,5 @@
-//! Measures what many connected workers cost one coordinator process: memory while they are idle, processor
-//! time of their heartbeats, and rounds in which all of them take part.
+//! Measures the cost of many connected workers to one coordinator: idle memory, CPU time for heartbeats, and
+//! the duration of rounds with all workers.
 
 use super::{
     crowd::Crowd,
@@ -9,23 +9,23 @@ use crate::{BenchmarkError, Cluster, FailureKind, process};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// All must be connected within this time.
+/// Timeout for all workers to connect.
 const CONNECT: Duration = Duration::from_mins(5);
-/// The coordinator is left alone for so long before its memory is read.
+/// Idle time before the coordinator's memory use is read.
 const SETTLE: Duration = Duration::from_secs(2);
 
 /// Size of the connection benchmark.
 #[derive(Debug, Clone)]
 pub struct ConnectionOptions {
-    /// Workers.
+    /// Number of workers.
     pub workers: u32,
-    /// Scalars of the model.
+    /// Number of model parameters.
     pub parameters: u32,
-    /// Rounds with all of them.
+    /// Number of measured rounds. Every worker takes part in each round.
     pub rounds: u32,
-    /// Seconds of heartbeats alone.
+    /// Length of the idle period, in seconds. Workers send only heartbeats during this period.
     pub idle_s: u32,
-    /// Encrypts, and everybody has a certificate.
+    /// Enables mutual TLS.
     pub tls: bool,
 }
 
@@ -73,9 +73,10 @@ async fn one(
     fleet: &mut impl Cluster,
     crowd: &mut Crowd,
 ) -> Result<Measured, BenchmarkError> {
-    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator is gone"))?;
-    let resident = || process::resident_memory(id).ok_or_else(|| BenchmarkError::internal("no /proc"));
-    let cpu = || process::cpu_seconds(id).ok_or_else(|| BenchmarkError::internal("no /proc"));
+    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
+    let resident =
+        || process::resident_memory(id).ok_or_else(|| BenchmarkError::internal("cannot read /proc"));
+    let cpu = || process::cpu_seconds(id).ok_or_else(|| BenchmarkError::internal("cannot read /proc"));
     // The baseline includes the operator's connection.
     fleet.connected_workers().await?;
     sleep(SETTLE).await;

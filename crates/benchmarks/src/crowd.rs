@@ -1,5 +1,7 @@
-//! Many real workers inside this process: each with its own connections, session, client state and, with
-//! TLS, certificate. A thousand processes would measure the machine and not the coordinator.
+//! Runs many real workers as tasks in this process.
+//!
+//! Each worker has its own connections, session, client state and TLS certificate. With one process per
+//! worker, a large benchmark would measure the machine instead of the coordinator.
 
 use crate::{BenchmarkError, ClusterPlan, FailureKind};
 use identity::{Authority, Bundle, Role, Validity};
@@ -12,12 +14,12 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use worker::WorkerError;
 
-/// Life of a member's certificate.
+/// Lifetime of a worker certificate, in seconds.
 const CERTIFICATE_S: u64 = 24 * 3600;
-/// How long all may take to leave when the measurement is over.
+/// Timeout for all workers to shut down after the measurement.
 const LEAVE: Duration = Duration::from_secs(20);
 
-/// The workers; they end when it is dropped.
+/// A set of in-process workers. Dropping the set aborts them.
 #[derive(Debug)]
 pub(crate) struct Crowd {
     url: String,
@@ -28,7 +30,7 @@ pub(crate) struct Crowd {
 }
 
 impl Crowd {
-    /// Makes an empty crowd, whose members will work for the coordinator of a plan.
+    /// Creates an empty set of workers for the coordinator at `url`.
     pub(crate) fn new(plan: &ClusterPlan, url: &str) -> Result<Self, BenchmarkError> {
         let authority = plan.tls.then(|| Authority::load(&plan.folder.join("ca").join("authority.pem")));
         Ok(Self {
@@ -40,13 +42,13 @@ impl Crowd {
         })
     }
 
-    /// Starts a worker, under a name that may have been here before: it is the same worker then.
+    /// Starts a worker. Reusing a name restarts that worker with its stored state.
     pub(crate) fn add(&mut self, name: &str) -> Result<(), BenchmarkError> {
         let url = self.url.clone();
         self.add_to(name, &url)
     }
 
-    /// Starts a worker that has another coordinator, or a relay.
+    /// Starts a worker that connects to the coordinator or relay at `url`.
     pub(crate) fn add_to(&mut self, name: &str, url: &str) -> Result<(), BenchmarkError> {
         let parsed = name.parse().map_err(BenchmarkError::internal)?;
         let config = worker::Config {
@@ -71,27 +73,31 @@ impl Crowd {
         Ok(())
     }
 
-    /// Asks a worker to leave, as SIGTERM does.
+    /// Asks a worker to shut down gracefully, as SIGTERM does.
     pub(crate) fn ask_to_leave(&mut self, name: &str) {
         if let Some((stop, _)) = self.members.remove(name) {
             stop.cancel();
         }
     }
 
-    /// Ends a worker in the middle of whatever it does.
+    /// Aborts a worker immediately.
     pub(crate) fn kill(&mut self, name: &str) {
         if let Some((_, task)) = self.members.remove(name) {
             task.abort();
         }
     }
 
-    /// Waits for an end that nobody asked for.
+    /// Waits until a worker exits unexpectedly, and returns the error.
     pub(crate) async fn died(&mut self) -> BenchmarkError {
         loop {
             match self.tasks.join_next().await {
                 Some(Ok((name, result))) if self.members.contains_key(&name) => {
-                    let why = result.err().map_or_else(|| "without a reason".to_owned(), |e| e.to_string());
-                    return BenchmarkError::new(FailureKind::Failed, format!("{name} ended early: {why}"));
+                    let why =
+                        result.err().map_or_else(|| "no error was reported".to_owned(), |e| e.to_string());
+                    return BenchmarkError::new(
+                        FailureKind::Failed,
+                        format!("{name} exited unexpectedly: {why}"),
+                    );
                 }
                 Some(Err(error)) if error.is_panic() => return BenchmarkError::internal(error),
                 Some(_) => {}
@@ -100,12 +106,12 @@ impl Crowd {
         }
     }
 
-    /// Asks all to leave and waits until they have.
+    /// Shuts down all workers gracefully and waits for them to exit.
     pub(crate) async fn leave(mut self) -> Result<(), BenchmarkError> {
         self.members.values().for_each(|(stop, _)| stop.cancel());
         let all = async { while self.tasks.join_next().await.is_some() {} };
         tokio::time::timeout(LEAVE, all).await.map_err(|_| {
-            BenchmarkError::internal(format!("not all workers left within {} s", LEAVE.as_secs()))
+            BenchmarkError::internal(format!("not all workers shut down within {} s", LEAVE.as_secs()))
         })
     }
 }

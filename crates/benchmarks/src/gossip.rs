@@ -1,23 +1,25 @@
-//! How long a round of gossip takes and what travels, when nobody trains: real peers over TLS, model kind
-//! `flat`. The first two rounds are not counted: connections open, and memory is touched for the first time.
+//! Measures the duration and traffic of a gossip round without training.
+//!
+//! Real peers connect over TLS and use the `flat` model. The first two rounds are excluded, because they open
+//! connections and touch memory for the first time.
 
 use crate::BenchmarkError;
 use serde_json::{Value, json};
 use std::path::Path;
 
-/// Rounds before those that are measured.
+/// Number of warm-up rounds, which are not measured.
 const WARM: u64 = 2;
 
 /// Federation that the gossip benchmark runs.
 #[derive(Debug, Clone)]
 pub struct GossipOptions {
-    /// Peers.
+    /// Number of peers.
     pub peers: u16,
-    /// Topology: which peers talk to which.
+    /// Name of the communication topology.
     pub topology: String,
-    /// How peers mix.
+    /// Name of the gossip algorithm.
     pub algorithm: String,
-    /// Rounds to measure.
+    /// Number of rounds to measure.
     pub rounds: u64,
 }
 
@@ -42,8 +44,8 @@ pub async fn one(
     let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
     let peers = usize::from(options.peers);
     let rounds = options.rounds + WARM;
-    // A share that is still on its way, or being stored, is not to be sent again. The first round waits as long for
-    // peers that were not listening yet.
+    // Set the retry interval high enough that a share is not resent while it is in transit or being stored.
+    // In the first round, this is also the wait for peers that were not yet listening.
     let retry = (parameters / 500).clamp(500 * u64::from(options.peers), 600_000);
     let run = format!(
         "name = \"bench\"\nmode = \"decentralised\"\nrounds = {rounds}\n[model]\nkind = \"flat\"\n\

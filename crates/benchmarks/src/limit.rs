@@ -1,11 +1,12 @@
-//! Measures what a round without training cannot go below on this machine, with nothing but the primitives,
-//! in this process.
+//! Measures a lower bound on the duration of a round without training, using only primitives in this process.
 //!
-//! First the bytes alone: down and up over loopback TCP, a connection for each worker, senders, receivers and
-//! kernel on the cores that the round has too. Then what a round must do with them besides: a checksum and a
-//! digest at each end, one copy into place at each receiver, one pass of the fold for each update, one
-//! division, the old model read and moved, the new one written and synced. Each is measured in processor
-//! seconds on all cores at once, as the processes of a round share them.
+//! The first part is the transfer: the download and upload over loopback TCP, with one connection per worker.
+//! Senders, receivers and the kernel share the same cores as in a real round.
+//!
+//! The second part is the required processing: a checksum and a digest at each end, one copy at each
+//! receiver, one accumulation pass per update, one division, reading and updating the old model, and writing
+//! and syncing the new model. Each part is measured in CPU seconds with all cores busy, because the processes
+//! of a round share the cores.
 
 use algorithms::fold::{Accumulator, Fold, Scale, UploadFacts, Weighting, drain_into, fold_into};
 use proto::limits::CHUNK_BYTES;
@@ -21,27 +22,29 @@ use std::{
     time::Instant,
 };
 
-/// Larger transfers are measured with so many bytes and taken in proportion.
+/// Maximum number of bytes to transfer. The cost of larger transfers is extrapolated.
 const SAMPLE: u64 = 2 << 30;
-/// Larger models likewise; far beyond any cache.
+/// Maximum model size to measure, well above any cache size. The cost of larger models is extrapolated.
 const SCALARS: u64 = 32_000_000;
 const CHUNK: usize = CHUNK_BYTES / 4;
 const FOLD: Fold = Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One };
 const FACTS: UploadFacts = UploadFacts { examples: 1, steps: 1, lr: 0.1 };
 
-/// Least cost of a round.
+/// Lower bound on the cost of a round.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limit {
-    /// Processor seconds of moving the bytes down and up.
+    /// CPU seconds for the downloads and uploads.
     pub(super) loopback: f64,
-    /// Processor seconds of the passes that the bytes need, a model's way into the page cache and out among them.
+    /// CPU seconds for processing the data, including writing the model to the page cache and reading it
+    /// back.
     pub(super) passes: f64,
-    /// Seconds of waiting until the disk has a model.
+    /// Seconds spent waiting for the model to be synced to disk.
     pub(super) disk: f64,
 }
 
 impl Limit {
-    /// Measures, as a round of so many workers would need it; the model is written into `folder`.
+    /// Measures the lower bound for a round with `workers` workers. Writes a temporary model file in
+    /// `folder`.
     pub(super) fn measure(workers: u16, parameters: u64, folder: &Path) -> io::Result<Self> {
         let bytes = parameters * 4;
         let sample = bytes.min(SAMPLE / u64::from(workers));
@@ -56,17 +59,18 @@ impl Limit {
         Ok(Self { loopback, passes, disk: disk * whole })
     }
 
-    /// Seconds for the bytes alone, with all cores at work.
+    /// Returns the seconds needed for the transfers alone, with all cores busy.
     pub(super) fn bytes(&self) -> f64 {
         self.loopback / cores()
     }
 
-    /// Seconds for everything; nothing can be sent before the disk has the model.
+    /// Returns the seconds needed for the whole round. Disk time is added in full, because the model is not
+    /// sent before it is synced.
     pub(super) fn seconds(&self) -> f64 {
         (self.loopback + self.passes) / cores() + self.disk
     }
 
-    /// The better of two measurements of each.
+    /// Returns the component-wise minimum of two measurements.
     pub(super) fn or_better(self, other: Self) -> Self {
         Self {
             loopback: self.loopback.min(other.loopback),
@@ -80,25 +84,25 @@ fn cores() -> f64 {
     thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64)
 }
 
-/// Processor seconds of this process so far, user and system.
+/// Returns the user and system CPU time that this process has used, in seconds.
 fn processor() -> f64 {
     let now = clock_gettime(ClockId::ProcessCPUTime);
     now.tv_sec as f64 + now.tv_nsec as f64 * 1e-9
 }
 
-/// Processor seconds that the passes of a round need, beside moving its bytes.
+/// Measures the CPU seconds for processing the data of a round, excluding transfers.
 fn passes(workers: f64, size: usize) -> f64 {
     let arrived = vec![1.0_f32; CHUNK];
     let mut vector = vec![0.5_f32; size];
     let mut accumulator = Accumulator::new(FOLD, size);
     let spent = |work: &mut dyn FnMut()| {
-        // The first time memory and processor warm up.
+        // The first call is a warm-up.
         work();
         let began = processor();
         work();
         processor() - began
     };
-    // Values that have arrived are in the cache; the place where they belong is not.
+    // The received chunk is in the cache, but its destination is not.
     let receive = spent(&mut || {
         vector.par_chunks_mut(CHUNK).for_each(|place| {
             let arrived = &arrived[..place.len()];
@@ -125,18 +129,19 @@ fn passes(workers: f64, size: usize) -> f64 {
         blocks.for_each(|(model, mean)| algorithms::axpy(model, 1.0, mean));
     });
     black_box(&vector);
-    // Each update is sent once; the model is looked at once, whoever fetches it.
+    // Each update is hashed once by its sender. The model is hashed once, regardless of how many workers
+    // fetch it.
     2.0 * workers * receive + (workers + 1.0) * send + workers * fold + divide + step
 }
 
-/// Checksum and digest, as both ends of a transfer take them.
+/// Computes the checksum and digest of a block, as both ends of a transfer do.
 fn look(block: &[f32]) {
     let bytes: &[u8] = bytemuck::cast_slice(block);
     black_box((proto::chunk::checksums(bytes).last(), blake3::hash(bytes)));
 }
 
-/// Processor seconds for a model's way into the page cache and out again, and seconds of waiting until
-/// the disk has it. The pages are there already, as they are where files are written again.
+/// Returns the CPU seconds to write a model to the page cache and read it back, and the seconds spent waiting
+/// for the disk. The pages are allocated in advance, as they are when a file is overwritten.
 fn store(folder: &Path, size: usize) -> io::Result<(f64, f64)> {
     let path = folder.join("limit.partial");
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -167,7 +172,8 @@ fn write(file: &mut File, size: usize) -> io::Result<()> {
     file.sync_data()
 }
 
-/// `peers` connections each move `bytes`, from their callers or (`up`) to them.
+/// Transfers `bytes` bytes over each of `peers` loopback connections. The connecting side sends if `up` is
+/// true, and receives otherwise.
 fn exchange(peers: u16, bytes: u64, up: bool) -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
@@ -184,7 +190,7 @@ fn exchange(peers: u16, bytes: u64, up: bool) -> io::Result<()> {
     })
 }
 
-/// One end of a connection.
+/// Sends or receives `bytes` bytes on one end of a connection.
 fn side(mut peer: TcpStream, bytes: u64, sends: bool) -> io::Result<()> {
     let mut buffer = vec![1_u8; CHUNK_BYTES];
     let mut left = bytes;

@@ -1,7 +1,8 @@
-//! Measures what mixing itself costs: all peers of a run as machines in one process, without sockets, disks
-//! or training, and its loops alone, against plain copies of the vectors that they send. A share is read and
-//! written twice and what it is split off and added to as well: no mixing moves less than three copies of
-//! what it sends.
+//! Measures the cost of gossip mixing without sockets, disks or training.
+//!
+//! All peers run as state machines in one process. The state machines and the bare mixing loops are both
+//! compared with plain copies of the vectors that are sent. Mixing costs at least three such copies: each
+//! share is read and written twice, and its source and destination vectors are read and written too.
 
 use crate::{BenchmarkError, Size};
 use gossip::{
@@ -12,19 +13,19 @@ use proto::spec::{Mixing, RunSpec};
 use serde_json::{Value, json};
 use std::{collections::VecDeque, hint::black_box, time::Instant};
 
-/// Rounds before those that are measured.
+/// Number of warm-up rounds, which are not measured.
 const WARM: u64 = 2;
 
 /// Federation that the mixing benchmark simulates.
 #[derive(Debug, Clone)]
 pub struct MixingOptions {
-    /// Scalars of the model.
+    /// Number of model parameters.
     pub parameters: Size,
-    /// Topology: which peers talk to which.
+    /// Name of the communication topology.
     pub topology: String,
-    /// How peers mix.
+    /// Name of the gossip algorithm.
     pub algorithm: String,
-    /// Rounds to measure.
+    /// Number of rounds to measure.
     pub rounds: u64,
 }
 
@@ -41,7 +42,7 @@ pub fn one(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError>
     let mixing = RunSpec::from_toml(&run).and_then(|spec| spec.mixing()).map_err(BenchmarkError::usage)?;
     if mixing.compressor.is_some() {
         return Err(BenchmarkError::usage(format!(
-            "--algorithm {}: peers compress outside of the machine; measure them with `bench gossip`",
+            "--algorithm {}: this benchmark does not cover compression; use `bench gossip`",
             options.algorithm
         )));
     }
@@ -69,7 +70,7 @@ pub fn one(options: &MixingOptions, peers: u16) -> Result<Value, BenchmarkError>
     }))
 }
 
-/// All peers, and what is under way between them.
+/// All peers and the messages in transit between them.
 struct Network {
     nodes: Vec<Machine<f32>>,
     mail: VecDeque<Envelope<f32>>,
@@ -87,7 +88,7 @@ impl Network {
         Ok(Self { nodes: nodes.map_err(BenchmarkError::internal)?, mail: VecDeque::new(), sent: 0 })
     }
 
-    /// Seconds in the machines, and bytes of the vectors that were sent.
+    /// Runs one round. Returns the seconds spent in the state machines and the number of vector bytes sent.
     fn round(&mut self, round: u64) -> Result<(f64, u64), BenchmarkError> {
         self.sent = 0;
         let mut spent = 0.0;
@@ -102,7 +103,7 @@ impl Network {
         if self.nodes.iter().all(|node| node.round() == round + 1) {
             Ok((spent, self.sent))
         } else {
-            Err(BenchmarkError::internal("a round without loss did not end"))
+            Err(BenchmarkError::internal("the round did not finish although no message was lost"))
         }
     }
 
@@ -121,11 +122,13 @@ impl Network {
     }
 }
 
-/// Bytes of each side of a copy that no cache holds.
+/// Size in bytes of the source and of the destination of a copy, chosen to exceed any cache.
 const BEYOND: u64 = 256 << 20;
 
-/// Seconds that copies of so many vectors take, and to split as many shares off and to add them elsewhere: in turns
-/// over the same memory, which was used before and does not fit into a cache; each the least of three.
+/// Returns the seconds to copy `times` vectors, and the seconds to split off and add `times` shares.
+///
+/// The two are timed alternately over the same memory, which is too large for the cache. Each result is the
+/// best of three.
 fn loops(times: u64, length: usize) -> (f64, f64) {
     let pairs = (BEYOND / (4 * length as u64)).clamp(2, times.max(2)) as usize;
     let mut x = vec![vec![1.0_f32; length]; pairs];

@@ -1,5 +1,5 @@
-//! Measures what privacy costs in time: a step of DP-SGD against a plain one on the same records, in turns in
-//! one process, and the noise that a coordinator adds to a sum.
+//! Measures the time cost of differential privacy: a DP-SGD step compared with a plain step on the same
+//! records, and the noise that the coordinator adds to a sum.
 
 use crate::{BenchmarkError, FailureKind, Size, process};
 use data::{Source, Split};
@@ -18,26 +18,26 @@ use training::{LocalNoise, NoisySteps, PrivacyPlan, draw_key};
 /// Size of the differential privacy benchmark.
 #[derive(Debug, Clone)]
 pub struct PrivacyOptions {
-    /// Threads of a step.
+    /// Number of threads per step.
     pub threads: u16,
-    /// Seconds of each kind of step.
+    /// Measurement time for each kind of step, in seconds.
     pub seconds: f64,
     /// Elements of the sum that gets central noise.
     pub parameters: Size,
 }
 
-/// Blocks of each kind, in turns.
+/// Number of timed blocks per kind of step. The kinds alternate.
 const BLOCKS: usize = 5;
 
 #[derive(Debug)]
 struct Times {
-    /// Seconds of each call.
+    /// Elapsed seconds of each call.
     wall: Vec<f64>,
-    /// Processor seconds of all calls, on all threads.
+    /// Total CPU seconds of all calls, on all threads.
     processor: f64,
 }
 
-/// Times of a plain step, a private one, and its noise alone.
+/// Timings of a plain step, a DP-SGD step, and the noise sampling alone, in that order.
 #[derive(Debug)]
 pub struct Step {
     /// Number of parameters of the model.
@@ -47,12 +47,12 @@ pub struct Step {
 }
 
 impl Step {
-    /// Milliseconds: the median.
+    /// Returns the median elapsed time of each kind of step, in milliseconds.
     pub fn wall(&self) -> [f64; 3] {
         self.times.each_ref().map(|times| 1e3 * median(&mut times.wall.clone()))
     }
 
-    /// Milliseconds of the processor: the mean.
+    /// Returns the mean CPU time of each kind of step, in milliseconds.
     pub fn processor(&self) -> [f64; 3] {
         let mut counts = self.counts.iter();
         let mean =
@@ -78,7 +78,8 @@ pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, 
     let model = model.with_threads(options.threads.into());
     let plan =
         PrivacyPlan::of(&spec, algorithm.as_ref(), model.parameters()).map_err(BenchmarkError::usage)?;
-    let plan = plan.map(Arc::new).ok_or_else(|| BenchmarkError::internal("the run promises nothing"))?;
+    let plan =
+        plan.map(Arc::new).ok_or_else(|| BenchmarkError::internal("the run has no privacy guarantee"))?;
     let w = model.initial(0);
     let mut grad = vec![0.0; model.parameters()];
     let mut plain_grad = grad.clone();
@@ -88,8 +89,9 @@ pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, 
     let mut steps = NoisySteps::new(&secret, &model, &data).map_err(BenchmarkError::internal)?;
     let numbers = plan.numbers();
     let variance = numbers.grid.variance(numbers.update_noise).map_err(BenchmarkError::internal)?;
-    let sampler =
-        Short::new(variance).ok_or_else(|| BenchmarkError::internal("steps draw no short noise"))?;
+    let sampler = Short::new(variance).ok_or_else(|| {
+        BenchmarkError::internal("the noise variance is not supported by the DP-SGD sampler")
+    })?;
     let key = draw_key().map_err(BenchmarkError::internal)?;
     let mut number = 0;
     let mut kinds: [&mut dyn FnMut() -> Result<(), BenchmarkError>; 3] = [
@@ -106,7 +108,7 @@ pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, 
     ];
     let mut times = [const { Times { wall: Vec::new(), processor: 0.0 } }; 3];
     for (kind, times) in kinds.iter_mut().zip(&mut times) {
-        // The first ones warm caches and allocators, and say how many fit a block.
+        // The first call warms up caches and allocators. The second estimates how many calls fit in a block.
         kind()?;
         let first = timed(&mut **kind);
         first.1?;
@@ -128,12 +130,12 @@ pub fn step(name: &str, batch: usize, options: &PrivacyOptions) -> Result<Step, 
     Ok(Step { parameters, times, counts })
 }
 
-/// Seconds that this process has computed, on all threads.
+/// Returns the CPU time that this process has used on all threads, in seconds.
 fn processor() -> f64 {
     process::cpu_seconds(std::process::id()).unwrap_or(0.0)
 }
 
-/// The noise of a step.
+/// Samples the noise for one step.
 fn draw(sampler: &Short, release: &ReleaseKey, parameters: usize) {
     for first in (0..parameters).step_by(SHARD) {
         let mut draws = sampler.draws_of(release, 0, (first / SHARD) as u32);

@@ -2,8 +2,8 @@
 
 pub(crate) use page::process::{available_memory, cpu_seconds, open_files, peak_memory, resident_memory};
 
-/// Lets this process' [`peak_memory`] start again at its present size, where the kernel can.
+/// Resets this process's [`peak_memory`] to its current memory use, if the kernel supports that.
 pub(crate) fn forget_peak() {
-    // Without it the peak is that of the whole life: too large, never too small.
+    // If the reset fails, the peak covers the whole process lifetime, so it can only be an overestimate.
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }

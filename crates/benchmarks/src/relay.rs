@@ -1,5 +1,7 @@
-//! Measures what relays spare a coordinator: the same workers and the same run, once connected to it and once behind one
-//! relay for each region. Both must give the same models.
+//! Measures how much relays reduce the coordinator's load.
+//!
+//! The same run is trained twice: with workers connected directly, and with one relay per region. Both must
+//! produce the same models.
 
 use super::{
     crowd::Crowd,
@@ -10,13 +12,13 @@ use crate::{BenchmarkError, Cluster};
 /// Size of the relay benchmark.
 #[derive(Debug, Clone)]
 pub struct RelayOptions {
-    /// Regions, each with a relay.
+    /// Number of regions. Each region has one relay.
     pub regions: u32,
-    /// Workers of each region.
+    /// Number of workers per region.
     pub workers: u32,
-    /// Scalars of the model.
+    /// Number of model parameters.
     pub parameters: u32,
-    /// Rounds that are counted; one more opens connections.
+    /// Number of measured rounds. An extra warm-up round opens the connections.
     pub rounds: u32,
 }
 
@@ -37,12 +39,14 @@ pub async fn measure<C: Cluster>(options: &RelayOptions) -> Result<RelayReport, 
     let digests =
         |rounds: &Rounds| -> Vec<_> { rounds.metrics.iter().map(|round| round.model_digest).collect() };
     if digests(&flat) != digests(&relayed) {
-        return Err(BenchmarkError::internal("the models of the two federations differ: please report it"));
+        return Err(BenchmarkError::internal(
+            "the models with and without relays differ: please report this bug",
+        ));
     }
     Ok(RelayReport { flat, relayed })
 }
 
-/// Trains a run with all workers, behind relays or not.
+/// Trains a run with all workers, which connect through relays if `is_relayed` is true.
 async fn federation<C: Cluster>(options: &RelayOptions, is_relayed: bool) -> Result<Rounds, BenchmarkError> {
     let folder = rounds::folder()?;
     let plan = rounds::plan(&folder, false);

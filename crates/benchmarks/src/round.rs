@@ -1,8 +1,8 @@
-//! How long a round takes, what the coordinator needs for it, and what travels, when nobody trains.
+//! Measures the duration, coordinator resources and traffic of a round without training.
 //!
-//! Real processes on loopback, model kind `flat`, FedAvg. The first round is not counted: workers
-//! fetch the model for the first time, and connections open. A round lasts from one commit to the next,
-//! the disk's time included. What the machine allows is measured before and after, without the processes.
+//! Real processes run FedAvg with the `flat` model on loopback. The first round is excluded, because workers
+//! open connections and fetch the initial model. A round is timed from one commit to the next, including disk
+//! time. The machine's lower bound is measured before and after, while the processes are not running.
 
 use super::limit::Limit;
 use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
@@ -12,15 +12,15 @@ use proto::event::Metrics;
 use serde_json::json;
 use std::{path::Path, time::Instant};
 
-/// Measurements of one pair of sizes.
+/// Measurements for one combination of worker count and model size.
 #[derive(Debug)]
 pub struct Measured {
     workers: u16,
     parameters: u64,
-    /// Seconds of each counted round, sorted.
+    /// Duration of each measured round in seconds, sorted.
     seconds: Vec<f64>,
     limit: Limit,
-    /// Processor seconds a round: the coordinator's, and all workers'.
+    /// CPU seconds per round, for the coordinator and for all workers together.
     cpu: (f64, f64),
     coordinator_peak: Option<u64>,
     worker_peak: Option<u64>,
@@ -28,9 +28,11 @@ pub struct Measured {
     bytes_up: u64,
 }
 
-/// Memory that the processes need together: beside a base each, the coordinator holds the old and the
-/// new model, the accumulator (8 bytes a scalar) and three payloads; a worker the model, its change and a
-/// vector on its way (9 bytes a scalar were measured).
+/// Estimates the total memory of all processes, in bytes.
+///
+/// In addition to a fixed base, the coordinator holds the old and new models, the accumulator (8 bytes per
+/// parameter) and three payloads. A worker holds the model, its update and a vector in transit (measured at 9
+/// bytes per parameter).
 fn memory(workers: u16, parameters: u64) -> u64 {
     const BASE: u64 = 48 << 20;
     (BASE + 28 * parameters) + u64::from(workers) * (BASE + 12 * parameters)
@@ -124,17 +126,20 @@ async fn measure_limit(workers: u16, parameters: u64, folder: &Path) -> Result<L
     let folder = folder.to_owned();
     let measured = tokio::task::spawn_blocking(move || Limit::measure(workers, parameters, &folder)).await;
     measured.map_err(BenchmarkError::internal)?.map_err(|error| {
-        BenchmarkError::new(FailureKind::Failed, format!("the machine cannot be measured: {error}"))
+        BenchmarkError::new(
+            FailureKind::Failed,
+            format!("cannot measure the lower bound for this machine: {error}"),
+        )
     })
 }
 
-/// Processor seconds so far: the coordinator's, and all workers'.
+/// Returns the CPU seconds used so far by the coordinator and by all workers together.
 fn cpu_seconds(coordinator: Option<u32>, workers: &[u32]) -> (f64, f64) {
     let of = |id: &u32| process::cpu_seconds(*id).unwrap_or(f64::NAN);
     (coordinator.as_ref().map_or(f64::NAN, of), workers.iter().map(of).sum())
 }
 
-/// The mean growth from the end of the first round on.
+/// Returns the mean increase per round of cumulative CPU times, excluding the first round.
 fn a_round(so_far: &[(f64, f64)]) -> (f64, f64) {
     let (Some(first), Some(last)) = (so_far.first(), so_far.last()) else { return (f64::NAN, f64::NAN) };
     let rounds = (so_far.len() - 1) as f64;
@@ -151,7 +156,7 @@ impl Measured {
         }
     }
 
-    /// Processor seconds of a round, to those that it needs.
+    /// Returns the CPU time of a round divided by its lower bound.
     fn ratio_cpu(&self) -> f64 {
         (self.cpu.0 + self.cpu.1) / (self.limit.loopback + self.limit.passes)
     }

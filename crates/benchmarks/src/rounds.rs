@@ -1,4 +1,5 @@
-//! Rounds of a bare vector with a crowd of workers, for measurements of the coordinator, which is a process of its own.
+//! Shared helpers for coordinator benchmarks. In-process workers train the `flat` model against a coordinator
+//! that runs as a separate process.
 
 use super::crowd::Crowd;
 use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
@@ -7,21 +8,22 @@ use proto::event::Metrics;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Open files of a worker in this process: two connections, its lock, and one for a moment; also of one at its relay.
+/// File descriptors per in-process worker: two connections, a lock file and one temporary file. A relay needs
+/// the same number per worker.
 const FILES_PER_WORKER: u64 = 4;
 const FILES: u64 = 200;
-/// Patience with a round, however slow the machine.
+/// Round deadline, long enough for a slow machine.
 const DEADLINE: Duration = Duration::from_mins(30);
 
-/// Rounds of a run, and the coordinator's processor time at the end of each. The first opens connections and fetches the
-/// model: it is not counted.
+/// Metrics of each round, with the coordinator's CPU time at the end of the round. The first round is a
+/// warm-up that opens connections and fetches the model.
 #[derive(Debug, Default)]
 pub struct Rounds {
     pub(super) metrics: Vec<Metrics>,
     cpu: Vec<f64>,
 }
 
-/// Refuses more workers than this process may have open files for.
+/// Fails if the limit on open files is too low for `workers` workers.
 pub(super) fn check_files<C: Cluster>(workers: u32) -> Result<(), BenchmarkError> {
     let needed = u64::from(workers) * FILES_PER_WORKER + FILES;
     let allowed = C::raise_file_limit();
@@ -35,19 +37,20 @@ pub(super) fn check_files<C: Cluster>(workers: u32) -> Result<(), BenchmarkError
     Err(BenchmarkError::new(FailureKind::Failed, text))
 }
 
-/// A folder that is gone afterwards.
+/// Creates a temporary folder that is deleted on drop.
 pub(super) fn folder() -> Result<TempDir, BenchmarkError> {
     let folder = tempfile::Builder::new().prefix("starling-bench-").tempdir();
     folder.map_err(|error| BenchmarkError::new(FailureKind::Create, format!("temporary folder: {error}")))
 }
 
-/// A coordinator without workers.
+/// Returns a plan for a coordinator with no worker processes.
 pub(super) fn plan(folder: &TempDir, tls: bool) -> ClusterPlan {
     let data = ("bench".to_owned(), Source::Digits { train: 10, test: 10, seed: 0 });
     ClusterPlan { folder: folder.path().to_owned(), workers: 0, data, tls }
 }
 
-/// A run file: all workers take part in each round, one more than are counted.
+/// Returns a run file with `rounds` measured rounds and one warm-up round. All workers take part in every
+/// round.
 pub(super) fn spec(name: &str, workers: u32, parameters: u32, rounds: u32) -> String {
     format!(
         "name = \"bench-{name}\"\nrounds = {}\n[model]\nkind = \"flat\"\nparameters = {parameters}\n\
@@ -59,13 +62,13 @@ pub(super) fn spec(name: &str, workers: u32, parameters: u32, rounds: u32) -> St
 }
 
 impl Rounds {
-    /// Trains a run to its end.
+    /// Submits a run and records its rounds until it finishes.
     pub(super) async fn train(
         fleet: &mut impl Cluster,
         crowd: &mut Crowd,
         spec: String,
     ) -> Result<Self, BenchmarkError> {
-        let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator is gone"))?;
+        let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
         let submitted = fleet.submit(spec).await?;
         let mut rounds = Self::default();
         let each = |metrics: &Metrics| {
@@ -81,12 +84,12 @@ impl Rounds {
         Ok(rounds)
     }
 
-    /// The rounds that are counted.
+    /// Returns the metrics of all rounds except the warm-up round.
     pub fn counted(&self) -> &[Metrics] {
         self.metrics.get(1..).unwrap_or_default()
     }
 
-    /// Median and longest time of a round, in seconds.
+    /// Returns the median and maximum round duration, in seconds.
     pub fn seconds(&self) -> (f64, f64) {
         let mut seconds: Vec<f64> = self.counted().iter().map(|round| round.seconds).collect();
         seconds.sort_by(f64::total_cmp);
@@ -94,7 +97,7 @@ impl Rounds {
         (at(seconds.len() / 2), at(seconds.len().saturating_sub(1)))
     }
 
-    /// The coordinator's processor time in a round, in seconds.
+    /// Returns the coordinator's mean CPU time per round, in seconds.
     pub fn cpu(&self) -> f64 {
         let all = self.cpu.last().unwrap_or(&0.0) - self.cpu.first().unwrap_or(&0.0);
         all / self.cpu.len().saturating_sub(1).max(1) as f64

@@ -1,5 +1,5 @@
-//! Costs of a server step that is formulas: an algorithm of one's own against one of the program's, in turns, on the
-//! same vectors.
+//! Compares the server step of a formula-based custom algorithm with that of a built-in algorithm. The two
+//! are timed alternately on the same input.
 
 use crate::{BenchmarkError, FailureKind, process};
 use algorithms::{Algorithm, Params, RoundFacts, Vectors, fresh_server, own};
@@ -7,7 +7,7 @@ use page::table;
 use serde_json::json;
 use std::{sync::Arc, time::Instant};
 
-/// Vectors of two algorithms with their means, and one to spare.
+/// Number of model-sized vectors to budget for: the state and means of both algorithms, plus one spare.
 const VECTORS: u64 = 16;
 
 /// Fails if vectors of `size` parameters would not fit into the available memory.
@@ -29,14 +29,14 @@ pub fn measure(
 ) -> Result<[f64; 2], BenchmarkError> {
     let params: Params = [("program".to_owned(), json!(program))].into_iter().collect();
     let mut both = [Server::new(own::NAME, &params, size)?, Server::new(against, &Params::new(), size)?];
-    // The first time is for fresh memory.
+    // The extra first step is a warm-up that touches fresh memory.
     for _ in 0..=repeats {
         both.iter_mut().for_each(Server::step);
     }
     Ok(both.map(Server::median))
 }
 
-/// An algorithm's side of the server.
+/// The server state of one algorithm, with its step timings.
 struct Server {
     algorithm: Box<dyn Algorithm>,
     vectors: Vectors,

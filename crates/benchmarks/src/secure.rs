@@ -1,5 +1,7 @@
-//! Costs of secure aggregation: simulated workers that mask, vote and give shares by the code of real ones, and the
-//! coordinator's sum of their updates, on one thread of this process. Beside it the same updates without masks.
+//! Measures the cost of secure aggregation, compared with aggregating the same updates unmasked.
+//!
+//! Simulated workers mask, vote and reveal shares using the production code. The workers and the coordinator
+//! all run on one thread of this process.
 
 use crate::{BenchmarkError, FailureKind, OnResult, Size, process};
 use algorithms::{
@@ -23,7 +25,7 @@ use std::{
 };
 
 const RUN: &str = "bench";
-/// Magnitude that no element of the updates has.
+/// Strict upper bound on the magnitude of update elements.
 const LARGEST: f64 = 0.0625;
 const FOLDS: [Fold; 1] =
     [Fold { into: "delta", from: "delta", weighting: Weighting::Examples, scale: Scale::One }];
@@ -31,11 +33,11 @@ const FOLDS: [Fold; 1] =
 /// Size of the secure aggregation benchmark.
 #[derive(Debug, Clone)]
 pub struct SecureOptions {
-    /// Workers in the round.
+    /// Number of workers in the round.
     pub workers: u16,
-    /// Scalars of the model.
+    /// Number of model parameters.
     pub parameters: Size,
-    /// Bits of the integers that are summed up, as `secure.bits` in a run file.
+    /// Width of the summed integers, like `secure.bits` in a run file.
     pub bits: IntegerWidth,
     /// Percentages of workers that drop out. Each value is measured separately.
     pub lost: Vec<u8>,
@@ -50,10 +52,10 @@ pub enum IntegerWidth {
     Wide,
 }
 
-/// Measures one round for each share of lost workers, and passes each result to `on_result` as a JSON object.
+/// Measures one round for each dropout percentage, and passes each result to `on_result` as a JSON object.
 pub fn measure(options: &SecureOptions, on_result: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
     let size = options.parameters.get();
-    // An update with its integers, and their sum, of which the means are made.
+    // Per parameter: the update, its integer encoding, and the sum from which the mean is computed.
     let needed = size * (4 + 8 + 8);
     if process::available_memory().is_some_and(|free| needed > free / 10 * 9) {
         let message = format!("{size} parameters need about {}: choose fewer", table::bytes(needed));
@@ -89,7 +91,7 @@ fn one(options: &SecureOptions, lost: u8) -> Result<Value, BenchmarkError> {
     }))
 }
 
-/// Costs of a round: seconds and bytes of one worker and of one helper.
+/// Cost of a round. Client and helper figures are per worker, in seconds and bytes.
 #[derive(Debug, Default)]
 struct Cost {
     client: f64,
@@ -100,7 +102,7 @@ struct Cost {
     peak: Option<u64>,
 }
 
-/// Digest of the mean that a round has.
+/// Digest of the mean update of a round.
 type Mean = blake3::Hash;
 
 fn measured(
@@ -111,7 +113,7 @@ fn measured(
     Ok((Cost { peak: process::peak_memory(std::process::id()), ..cost }, sum))
 }
 
-/// Adds the processor seconds of some work to those of whoever does it.
+/// Runs `work` and adds its CPU seconds to `spent`.
 fn timed<T>(spent: &mut f64, work: impl FnOnce() -> T) -> T {
     let now = || {
         let time = clock_gettime(ClockId::ProcessCPUTime);
@@ -123,15 +125,15 @@ fn timed<T>(spent: &mut f64, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// A round and its workers, of which some never upload.
+/// A simulated round in which some workers drop out before uploading.
 struct Round {
     circle: Circle,
-    /// Seconds in which a worker checks who else is in the round.
+    /// CPU seconds that a worker needs to verify the members of the masking group.
     checking: f64,
     present: Vec<usize>,
     shapes: [(&'static str, usize); 1],
     ring: Ring,
-    /// Update of each worker; their numbers of examples differ.
+    /// The update that every worker sends. Only the example counts differ between workers.
     update: Vec<f32>,
 }
 
@@ -167,7 +169,7 @@ impl Round {
         Ok(Self { circle, checking, present, shapes, ring, update })
     }
 
-    /// The updates as everybody sees them.
+    /// Aggregates the updates without masks.
     fn plain(&self) -> (Cost, Mean) {
         let mut cost = Cost { client_bytes: size_of_val(&self.update[..]), ..Cost::default() };
         let mut accumulators = accumulators_of(FOLDS.to_vec(), &self.shapes);
@@ -180,7 +182,7 @@ impl Round {
         (cost, digest_by_parts(&mut accumulators[0]))
     }
 
-    /// Mean of the same updates in 32 bits, whose integers are coarser.
+    /// Computes the unmasked mean with the coarser 32-bit encoding.
     fn narrow_mean(&self) -> Result<Mean, BenchmarkError> {
         let mut sum = vec![0_i32; ring::length(&FOLDS, &self.shapes)];
         for index in &self.present {
@@ -195,7 +197,7 @@ impl Round {
         words.map_err(BenchmarkError::internal)
     }
 
-    /// Masks the updates, and takes the masks off their sum.
+    /// Masks the updates, sums them and unmasks the sum.
     fn masked(mut self) -> Result<(Cost, Mean), BenchmarkError> {
         let mut cost = Cost::default();
         let mut uploads = MaskedUploads::default();
@@ -213,7 +215,7 @@ impl Round {
             added.map_err(BenchmarkError::internal)?;
         }
         cost.client = cost.client / self.present.len() as f64 + self.checking;
-        // Workers hold the update, and the coordinator does not.
+        // Free the update, because a real coordinator does not hold it.
         self.update = Vec::new();
         let masks = self.open(&uploads, records, &mut cost)?;
         let decoded = timed(&mut cost.coordinator, || {
@@ -224,16 +226,21 @@ impl Round {
         Ok((cost, digest(&decoded.map_err(BenchmarkError::internal)?.0)))
     }
 
-    /// Upload of a worker: masked integers, the bytes behind them, and what it remembers of it.
+    /// Builds a worker's upload. Returns the masked integers, the encrypted shares that follow them, and the
+    /// worker's persistent record.
     fn upload(&self, index: usize) -> Result<(Integers, Vec<u8>, Record), BenchmarkError> {
         let mut words = self.integers(index)?;
-        // By that it knows the update after a restart.
+        // A real worker computes this hash to recognise the update after a restart.
         black_box(blake3::hash(words.as_ref()));
         let mut worker = self.participant(index, Record::default());
         let secret = UploadSecret(key(index, 3));
         let masked = match worker.handle(Event::Trained { round: 0, task: [0; 32], secret }).pop() {
             Some(Action::Upload { masked, .. }) => *masked,
-            other => return Err(BenchmarkError::internal(format!("a worker does not upload: {other:?}"))),
+            other => {
+                return Err(BenchmarkError::internal(format!(
+                    "expected an upload from the worker, got: {other:?}"
+                )));
+            }
         };
         match &mut words {
             Integers::Narrow(words) => masked.masks.apply(0, words),
@@ -243,7 +250,7 @@ impl Round {
         Ok((words, masked.sealed, worker.record().clone()))
     }
 
-    /// A worker that has accepted the circle, as it is after each restart.
+    /// Creates a worker that has accepted the masking group, as it would after a restart.
     fn participant(&self, index: usize, record: Record) -> Participant {
         let owner = Owner { least: 3, keys: BTreeMap::new(), is_closed: false };
         let mut worker = Participant::new(identity(index), owner, record);
@@ -251,7 +258,8 @@ impl Round {
         worker
     }
 
-    /// Lets the helpers that are there vote for the set and give their shares; gives the masks that are left on the sum.
+    /// Collects votes and shares from the remaining helpers. Returns the masks that must still be removed
+    /// from the sum.
     fn open(
         &self,
         uploads: &MaskedUploads,
@@ -286,7 +294,7 @@ impl Round {
                     return Ok(masks);
                 }
                 other => {
-                    return Err(BenchmarkError::internal(format!("the masks stay on the sum: {other:?}")));
+                    return Err(BenchmarkError::internal(format!("unmasking failed: {other:?}")));
                 }
             };
             let record = records.entry(helping[helper]).or_default();
@@ -302,11 +310,15 @@ impl Round {
                     cost.helper_bytes += shares.len();
                     News::Revealed { helper, shares }
                 }
-                other => return Err(BenchmarkError::internal(format!("a helper does not help: {other:?}"))),
+                other => {
+                    return Err(BenchmarkError::internal(format!(
+                        "expected a vote or shares from the helper, got: {other:?}"
+                    )));
+                }
             };
             steps.extend(timed(&mut cost.coordinator, || closing.handle(news)));
         }
-        Err(too_few("they cannot take the masks off"))
+        Err(too_few("the remaining workers cannot unmask the sum"))
     }
 }
 
@@ -319,7 +331,7 @@ fn too_few(why: impl std::fmt::Display) -> BenchmarkError {
 
 fn key(index: usize, purpose: u8) -> [u8; 32] {
     let mut key = [purpose; 32];
-    // Curves ignore the first bits.
+    // Key clamping discards the lowest bits, so put the index further in.
     key[8..16].copy_from_slice(&(index as u64).to_le_bytes());
     key
 }
@@ -341,7 +353,8 @@ fn digest(means: &Vectors) -> Mean {
     blake3::hash(bytemuck::cast_slice(&means[FOLDS[0].into]))
 }
 
-/// The same of a sum, whose mean is never in memory as a whole: a coordinator moves its model so.
+/// Computes the digest of the mean block by block, without holding the whole mean in memory. The coordinator
+/// updates its model in the same way.
 fn digest_by_parts(accumulator: &mut Accumulator) -> Mean {
     let mut hasher = blake3::Hasher::new();
     let (sum, unit) = accumulator.drain().unwrap_or_default();

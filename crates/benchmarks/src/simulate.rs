@@ -1,6 +1,7 @@
-//! Measures what federation costs in the simulator: the same local runs with and without it, in this process,
-//! on the same threads, in turns; and how memory grows with the number of clients, each in a process of its
-//! own.
+//! Measures the overhead of the simulator.
+//!
+//! The same local training is timed with and without the simulator, alternately and on the same threads.
+//! Memory use is measured in a separate process for each number of clients.
 
 use crate::{BenchmarkError, FailureKind, process};
 use data::Dataset;
@@ -21,30 +22,30 @@ use std::{
 /// Run that the simulator benchmark measures.
 #[derive(Debug, Clone)]
 pub struct SimulationOptions {
-    /// Virtual clients.
+    /// Number of simulated clients.
     pub clients: u32,
-    /// Share of them in a round.
+    /// Fraction of the clients sampled in each round.
     pub fraction: f64,
-    /// Rounds of each simulation.
+    /// Number of rounds per simulation.
     pub rounds: u64,
-    /// Passes over a client's data in a round.
+    /// Local epochs per round.
     pub epochs: u32,
-    /// Examples of a step.
+    /// Batch size.
     pub batch: u32,
-    /// fedavg, or any other.
+    /// Name of the algorithm, such as `fedavg`.
     pub algorithm: String,
-    /// A folder with MNIST or another data set of images; without it procedural digits.
+    /// Folder with MNIST or another image data set. Defaults to generated digits.
     pub data: Option<PathBuf>,
-    /// Numbers of clients whose simulations' memory is measured.
+    /// Client counts at which to measure peak memory.
     pub memory: Vec<u32>,
-    /// Clients that run side by side; 0: one for each core.
+    /// Number of clients that train concurrently. Zero means one per core.
     pub threads: usize,
 }
 
-/// Drawn when no data is given: as many as MNIST has.
+/// Number of digits to generate if no data is given. Matches the size of MNIST.
 pub const DIGITS: u32 = 60_000;
 
-/// Seconds and processor seconds.
+/// Elapsed seconds and CPU seconds.
 type Cost = (f64, f64);
 
 impl SimulationOptions {
@@ -93,7 +94,7 @@ pub fn measure(options: &SimulationOptions, train: &Dataset) -> Result<Value, Be
     Ok(result)
 }
 
-/// A simulation of the rounds; gives the cohorts, too.
+/// Runs the simulation, and returns its cost and the cohort of each round.
 fn simulated(
     options: &SimulationOptions,
     spec: &RunSpec,
@@ -120,7 +121,7 @@ fn simulated(
     let mut ended = None;
     let mut cohorts = Vec::new();
     training::run(&setup, &mut |notice| match notice {
-        // Everything before the first round is setting up.
+        // Start timing at the first round, to exclude setup.
         Notice::Event(proto::event::RunEvent::RoundOpened { cohort, .. }) => {
             began.get_or_insert_with(now);
             cohorts.push(cohort.clone());
@@ -133,17 +134,17 @@ fn simulated(
     Ok((cost.ok_or_else(|| BenchmarkError::internal("no round was committed"))?, cohorts))
 }
 
-/// Since the program's start, and processor seconds.
+/// Returns the time elapsed since the first call, and the CPU seconds used by this process.
 fn now() -> (Duration, f64) {
     static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
     let start = *START.get_or_init(Instant::now);
     (start.elapsed(), process::cpu_seconds(std::process::id()).unwrap_or(0.0))
 }
 
-/// Does the local runs of the same cohorts, and nothing else.
+/// Times only the local training of the given cohorts, as a baseline.
 ///
-/// Each round begins where the first client of the round before ended: initial weights leave more zeros behind their
-/// rectifiers than trained ones, and those make steps cheaper.
+/// Each round starts from the weights of the previous round's first client. Reusing the initial weights would
+/// bias the result: they produce more zeros after ReLU than trained weights, which makes steps cheaper.
 fn alone(
     options: &SimulationOptions,
     spec: &RunSpec,
@@ -173,7 +174,8 @@ fn alone(
     Ok((ended.0.saturating_sub(began.0).as_secs_f64(), ended.1 - began.1))
 }
 
-/// Peak memory of a simulation of so many clients with the same cohort, in a process of its own.
+/// Measures the peak memory of a simulation with `clients` clients in a subprocess. The cohort size stays
+/// fixed.
 fn peak(options: &SimulationOptions, clients: u32) -> Result<Value, BenchmarkError> {
     let folder = tempfile::tempdir().map_err(BenchmarkError::internal)?;
     let file = folder.path().join("run.toml");

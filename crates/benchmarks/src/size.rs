@@ -3,18 +3,19 @@
 use proto::limits;
 use std::str::FromStr;
 
-/// A number of scalars.
+/// A number of model parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size(u64);
 
 impl Size {
-    /// The number.
+    /// Returns the number of parameters.
     pub fn get(self) -> u64 {
         self.0
     }
 }
 
-/// Reads the size of a model that hundreds of workers in one process hold, of at least `LEAST` scalars.
+/// Parses a model size of at least `LEAST` parameters that is small enough for hundreds of workers in one
+/// process.
 pub fn small_size<const LEAST: u32>(text: &str) -> Result<u32, String> {
     const MOST: u32 = 10_000_000;
     let size = text.parse::<Size>()?.get();
@@ -38,7 +39,7 @@ impl FromStr for Size {
     }
 }
 
-/// A decimal number times a scale, if that is whole.
+/// Multiplies a decimal number by `scale`. Returns `None` unless the result is an integer.
 fn scaled(digits: &str, scale: u64) -> Option<u64> {
     let (whole, part) = digits.split_once('.').unwrap_or((digits, "0"));
     let unit = 10_u64.checked_pow(u32::try_from(part.len()).ok()?)?;

@@ -1,5 +1,5 @@
-//! A long run while workers leave, are killed, come and come back: the coordinator's memory, open files
-//! and disk must not grow beyond what the run needs.
+//! Soak test: a long run in which workers leave, are killed, join and rejoin. The coordinator's memory, open
+//! files and disk use must not grow beyond what the run needs.
 
 use super::crowd::Crowd;
 use crate::{BenchmarkError, Cluster, ClusterPlan, FailureKind, process};
@@ -10,25 +10,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Samples that are taken over the run.
+/// Number of resource samples per run.
 const SAMPLES: u32 = 40;
-/// Resident memory may differ by so much between the first and the last third: allocators keep pages.
+/// Allowed memory growth in bytes between the first and last third of the run, since allocators retain pages.
 const MEMORY_SLACK: f64 = 8e6;
 
 /// Size of the soak test.
 #[derive(Debug, Clone)]
 pub struct SoakOptions {
-    /// Rounds.
+    /// Number of rounds.
     pub rounds: u32,
-    /// Workers that are there at the same time.
+    /// Number of workers connected at the same time.
     pub workers: u32,
-    /// Scalars of the model.
+    /// Number of model parameters.
     pub parameters: u32,
-    /// Encrypts, and everybody has a certificate.
+    /// Enables mutual TLS.
     pub tls: bool,
 }
 
-/// One look at the coordinator.
+/// The coordinator's resource use after one round.
 #[derive(Debug, Clone, Copy)]
 pub struct Sample {
     round: u64,
@@ -76,7 +76,7 @@ pub async fn measure<C: Cluster>(
     Ok(measured)
 }
 
-/// Workers that are here and those that are away; names come back in order.
+/// Queues of connected and disconnected workers. Workers rejoin in the order in which they left.
 struct Shift {
     here: VecDeque<String>,
     away: VecDeque<String>,
@@ -89,7 +89,7 @@ impl Shift {
         Self { here: names(0..workers), away: names(workers..2 * workers), turns: 0 }
     }
 
-    /// The oldest leaves, the one that was away for longest comes.
+    /// Replaces the longest-connected worker with the longest-disconnected worker.
     fn turn(&mut self, crowd: &mut Crowd) -> Result<(), BenchmarkError> {
         let (Some(leaves), Some(comes)) = (self.here.pop_front(), self.away.pop_front()) else {
             return Ok(());
@@ -114,7 +114,7 @@ async fn one(
     store: &Path,
     on_round: &dyn Fn(u64),
 ) -> Result<Measured, BenchmarkError> {
-    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator is gone"))?;
+    let id = fleet.ids().0.ok_or_else(|| BenchmarkError::internal("the coordinator has exited"))?;
     let mut shift = Shift::new(options.workers);
     shift.here.iter().try_for_each(|name| crowd.add(name))?;
     let submitted = fleet.submit(spec(options)).await?;
@@ -138,7 +138,8 @@ async fn one(
     Ok(measured)
 }
 
-/// Half of those who are here: one who leaves is missed now and then.
+/// Returns the cohort size: half of the connected workers, so that a departing worker is sometimes in the
+/// cohort.
 fn cohort(options: &SoakOptions) -> u32 {
     options.workers / 2
 }
@@ -154,13 +155,13 @@ fn spec(options: &SoakOptions) -> String {
     )
 }
 
-/// Bytes of all files under a folder.
+/// Returns the total size of all files under `folder`, in bytes.
 fn disk_usage(folder: &Path) -> std::io::Result<u64> {
     let mut folders = vec![PathBuf::from(folder)];
     let mut bytes = 0;
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder)?.flatten() {
-            // A file may vanish in this instant.
+            // The file may have been deleted since it was listed.
             let Ok(about) = entry.metadata() else { continue };
             if about.is_dir() { folders.push(entry.path()) } else { bytes += about.len() }
         }
@@ -168,7 +169,8 @@ fn disk_usage(folder: &Path) -> std::io::Result<u64> {
     Ok(bytes)
 }
 
-/// The mean of the last third less the mean of the first, without the very first sample.
+/// Returns the mean of the last third of the samples minus the mean of the first third. Ignores the first
+/// sample.
 fn growth(samples: &[Sample], of: impl Fn(&Sample) -> f64) -> f64 {
     let samples = &samples[samples.len().min(1)..];
     let third = (samples.len() / 3).max(1);
@@ -176,7 +178,8 @@ fn growth(samples: &[Sample], of: impl Fn(&Sample) -> f64) -> f64 {
     mean(&samples[samples.len().saturating_sub(third)..]) - mean(&samples[..third.min(samples.len())])
 }
 
-/// Resources that grew beyond what the run needs (none: empty), and how memory, files and disk grew.
+/// Returns the names of resources that grew too much, followed by the growth of memory, open files and disk
+/// use per round.
 pub fn grown(options: &SoakOptions, samples: &[Sample]) -> (Vec<&'static str>, f64, f64, f64) {
     let memory = growth(samples, |sample| sample.resident as f64);
     let files = growth(samples, |sample| sample.files as f64);
@@ -186,11 +189,11 @@ pub fn grown(options: &SoakOptions, samples: &[Sample]) -> (Vec<&'static str>, f
     if memory > MEMORY_SLACK + 0.1 * samples.first().map_or(0.0, |sample| sample.resident as f64) {
         grown.push("memory");
     }
-    // Up to one connection more for each worker may be on its way out.
+    // Each worker may have one extra connection that is still closing.
     if files > f64::from(options.workers) {
         grown.push("open files");
     }
-    // The log of a round, and less than a vector that stays behind.
+    // The limit allows for each round's log records, but not for a leaked vector.
     if disk > f64::from(options.parameters) * 2.0 {
         grown.push("disk");
     }
@@ -216,7 +219,7 @@ mod tests {
         assert!(grown(&options, &run(10_000, 0, 20_000)).0.is_empty());
         assert_eq!(grown(&options, &run(3_000_000, 0, 0)).0, ["memory"]);
         assert_eq!(grown(&options, &run(0, 3, 0)).0, ["open files"]);
-        // A vector of 40 kB each round.
+        // Simulates leaking a 40 kB vector in each round.
         assert_eq!(grown(&options, &run(0, 0, 400_000)).0, ["disk"]);
     }
 }

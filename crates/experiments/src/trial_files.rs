@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-/// Says which simulation a folder belongs to.
+/// File that identifies the simulation that a folder belongs to.
 pub(crate) const POINT: &str = "point.json";
 
-/// Written last: the point is finished.
+/// File that is written last and marks the trial as finished.
 pub(crate) const SUMMARY: &str = "summary.json";
 
-/// Tells whether a simulation has begun in this folder, and has not written all its results.
+/// Returns true if a simulation has started in this folder but has not written all its results.
 pub(crate) fn is_unfinished(folder: &Path) -> bool {
     folder.join(POINT).is_file() && !folder.join(SUMMARY).is_file()
 }
 
-/// Mean over clients after fine-tuning, and over those that never took part, under these keys of the summary.
+/// Summary keys for the mean accuracy of fine-tuned clients, unseen clients, and fine-tuned unseen clients.
 pub(crate) const TUNED: &str = "tuned_accuracy";
 pub(crate) const UNSEEN: &str = "unseen_accuracy";
 pub(crate) const UNSEEN_TUNED: &str = "unseen_tuned_accuracy";

@@ -1,14 +1,16 @@
-//! The confusion matrix as a picture: one row for each class, shaded by the share of its examples.
+//! Draws a confusion matrix as SVG. Each row is a true class, and cells are shaded by their fraction of that
+//! row.
 
 use maud::{Markup, html};
 
-/// Pixels of a cell, and of the room for a name.
+/// Size of a cell and space for a class name, in pixels.
 const CELL: usize = 72;
 const NAME: usize = 160;
-/// Characters of a name that fit.
+/// Maximum number of characters shown of a class name.
 const SHOWN: usize = 20;
 
-/// Draws `counts`, row-major by label, as SVG; `names` are those of the classes.
+/// Draws a confusion matrix as SVG. `counts` is row-major with one row per true label, and `names` holds the
+/// class names.
 pub fn svg(title: &str, names: &[String], counts: &[u64]) -> String {
     let side = names.len() * CELL;
     let width = NAME + side + 20;

@@ -1,4 +1,4 @@
-//! Runs and workers in words and as JSON: the documented output of `--json`.
+//! Formats runs and workers as text and as the documented `--json` output.
 
 use crate::{
     scores,
@@ -12,10 +12,10 @@ use proto::{
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// Metrics of a model's own that have a column; `--json` has all.
+/// Maximum number of custom metrics shown as table columns. `--json` includes all of them.
 const NAMED: usize = 6;
 
-/// A state in one word.
+/// Returns the name of a run state.
 pub fn state(state: i32) -> &'static str {
     match RunState::try_from(state) {
         Ok(RunState::Waiting) => "waiting",
@@ -29,7 +29,7 @@ pub fn state(state: i32) -> &'static str {
     }
 }
 
-/// A worker's state in one word.
+/// Returns the name of a worker's state.
 pub fn worker_state(worker: &WorkerSummary) -> &'static str {
     match (worker.quarantined, worker.connected) {
         (true, _) => "quarantined",
@@ -38,8 +38,8 @@ pub fn worker_state(worker: &WorkerSummary) -> &'static str {
     }
 }
 
-/// The models that a worker offers, by name (`any`: whatever a run calls its own); those with a training loop of their
-/// own are marked.
+/// Lists the custom models that a worker offers. `any` matches every model name. Models with their own
+/// training loop are marked.
 pub fn worker_models(worker: &WorkerSummary) -> String {
     let offer = |offer: &ModelOffer| {
         let answers = |question: &str| offer.can.iter().any(|can| can == question);
@@ -50,12 +50,12 @@ pub fn worker_models(worker: &WorkerSummary) -> String {
     worker.models.iter().map(offer).collect::<Vec<_>>().join(", ")
 }
 
-/// The best round, as `--json` prints it.
+/// Returns the best round in the `--json` format.
 pub fn best_json(best: &BestRound) -> Value {
     json!({"round": best.round, "metric": best.metric, "value": best.value})
 }
 
-/// A run, as `run list --json` and others print it.
+/// Returns a run summary in the format of `run list --json`.
 pub fn run_json(run: &RunSummary) -> Value {
     json!({
         "id": run.id, "name": run.name, "state": state(run.state), "committed": run.committed,
@@ -65,7 +65,7 @@ pub fn run_json(run: &RunSummary) -> Value {
     })
 }
 
-/// A worker, as `worker list --json` prints it.
+/// Returns a worker summary in the format of `worker list --json`.
 pub fn worker_json(worker: &WorkerSummary) -> Value {
     json!({
         "name": worker.name, "connected": worker.connected, "quarantined": worker.quarantined,
@@ -75,7 +75,7 @@ pub fn worker_json(worker: &WorkerSummary) -> Value {
     })
 }
 
-/// Everything about a run, as `run show --json` prints it.
+/// Returns a run's details in the format of `run show --json`.
 pub fn detail_json(detail: &RunDetail) -> Value {
     let text = |text: &str| serde_json::from_str(text).unwrap_or_else(|_| Value::from(text));
     let mut all = run_json(&detail.summary.clone().unwrap_or_default());
@@ -99,7 +99,7 @@ pub fn detail_json(detail: &RunDetail) -> Value {
     all
 }
 
-/// Runs as a table.
+/// Formats runs as a table.
 pub fn run_table(runs: &[RunSummary]) -> String {
     let rows: Vec<Vec<String>> = runs
         .iter()
@@ -118,7 +118,7 @@ pub fn run_table(runs: &[RunSummary]) -> String {
     table::table(&["run", "state", "rounds", "algorithm", "model", "data", "reason"], &rows)
 }
 
-/// Rounds as a table.
+/// Formats per-round metrics as a table.
 pub fn metrics_table(metrics: &[Metrics]) -> String {
     let named: BTreeSet<&str> =
         metrics.iter().flat_map(|line| line.eval_metrics.keys().map(String::as_str)).take(NAMED).collect();
@@ -158,7 +158,7 @@ pub fn metrics_table(metrics: &[Metrics]) -> String {
     table::table(&heading.into_iter().chain(named.iter().copied()).collect::<Vec<_>>(), &rows)
 }
 
-/// Everything about a run, for people.
+/// Formats a run's details as text.
 pub fn detail_text(detail: &RunDetail) -> String {
     let run = detail.summary.clone().unwrap_or_default();
     let digest = if run.model_digest.is_empty() { "–".into() } else { run.model_digest.clone() };
@@ -205,7 +205,7 @@ pub fn detail_text(detail: &RunDetail) -> String {
     text
 }
 
-/// Examples that the counted updates of a run have asked its provider for, if it has one.
+/// Describes how many queries the run's accepted updates sent to its black-box model provider, if it has one.
 fn queries(spec: &str, metrics: &[Metrics]) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok()?;
     let price = spec.queries()?;
@@ -218,8 +218,8 @@ fn queries(spec: &str, metrics: &[Metrics]) -> Option<String> {
     Some(format!("{}{whole} by {updates} counted updates", table::count(asked)))
 }
 
-/// How many rounds were void, which happens with secure aggregation alone. Where no round of a private run tells how many
-/// took part, that is a secret.
+/// Describes how many rounds were void, which only happens with secure aggregation. Returns an empty string
+/// if a private run hides its participant counts.
 fn void(spec: &str, metrics: &[Metrics]) -> String {
     let empty = metrics.iter().filter(|line| line.participants == 0).count();
     let is_told = RunSpec::from_json(spec).is_ok_and(|spec| {
@@ -228,14 +228,14 @@ fn void(spec: &str, metrics: &[Metrics]) -> String {
     if is_told { format!(", {empty} of them void: without a change") } else { String::new() }
 }
 
-/// Explains secure aggregation, if the run has it.
+/// Returns a short explanation of secure aggregation, if the run uses it.
 pub(crate) fn secure(spec: &str) -> Option<String> {
     let spec = RunSpec::from_json(spec).ok().filter(|spec| spec.secure.is_some())?;
     let least = spec.least_updates();
     Some(format!("yes: the coordinator gets sums of at least {least} updates, and no single one"))
 }
 
-/// The lines that this version understands.
+/// Parses JSON metrics records, skipping any that this version cannot read.
 pub fn parse_metrics(lines: &[String]) -> Vec<Metrics> {
     lines.iter().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }

@@ -1,14 +1,14 @@
-//! Events of a run as lines that a person reads while it trains.
+//! Formats run events as human-readable log lines.
 
 use crate::table::{self, bytes, percent, things as count};
 use proto::event::{BestRound, Metrics, RunEvent, Spread};
 
-/// One line for an event.
+/// Formats an event as one line of text.
 pub fn line(event: &RunEvent) -> String {
     match event {
         RunEvent::Submitted { .. } => "submitted".into(),
         RunEvent::Waiting { eligible, needed } => {
-            format!("waiting for workers: {eligible} of {needed} connected that can take part")
+            format!("waiting for workers: {eligible} of {needed} eligible workers connected")
         }
         RunEvent::ApprovalPending { worker } => {
             format!("{worker} waits for its owner's approval (`starling worker pending` at that site)")
@@ -17,7 +17,7 @@ pub fn line(event: &RunEvent) -> String {
         RunEvent::RunRefused { worker, detail } => format!("{worker} refused the run: {detail}"),
         RunEvent::Quarantined { worker, rejections } => format!(
             "{worker} quarantined after {rejections} rejected updates in a row; `starling worker release \
-             {worker}` lets it back"
+             {worker}` readmits it"
         ),
         RunEvent::Paused {} => "paused".into(),
         RunEvent::Resumed { round } => format!("round {round}: resumed"),
@@ -40,8 +40,8 @@ pub fn line(event: &RunEvent) -> String {
         ),
         RunEvent::Failed { reason } => format!("failed: {reason}"),
         RunEvent::MasksAwaited { round, workers, needed } => format!(
-            "round {round}: has its updates and waits for {needed} more of these workers to take the masks off: {}; \
-             updates are safe, and nobody trains again",
+            "round {round}: has its updates and waits for {needed} more of these workers to unmask the sum: {}; \
+             updates are safe, and no retraining is needed",
             names(workers)
         ),
         RunEvent::RoundVoid { round, reason } => {
@@ -51,7 +51,7 @@ pub fn line(event: &RunEvent) -> String {
     }
 }
 
-/// Whether an event is part of every healthy round, so that a bar may stand for it.
+/// Returns true for events that occur in every healthy run, which a progress bar can replace.
 pub fn is_routine(event: &RunEvent) -> bool {
     matches!(
         event,
@@ -65,7 +65,7 @@ pub fn is_routine(event: &RunEvent) -> bool {
     )
 }
 
-/// One line for an event within a round.
+/// Formats an event that occurs within a round.
 fn round_line(event: &RunEvent) -> String {
     match event {
         RunEvent::RoundOpened { round, cohort, deadline_s } => {
@@ -75,7 +75,7 @@ fn round_line(event: &RunEvent) -> String {
                 names(cohort)
             )
         }
-        // Nobody but the worker knows more of a masked update.
+        // A masked update reveals no example count, loss or duration.
         RunEvent::UpdateApplied { round, worker, examples: 1, train_loss: None, seconds: 0.0 } => {
             format!("round {round}: {worker} counted")
         }
@@ -106,7 +106,7 @@ fn round_line(event: &RunEvent) -> String {
         RunEvent::WorkerDeclined { round, worker, reason, detail } => {
             format!("round {round}: {worker} declined: {}", because(reason, detail))
         }
-        RunEvent::WorkerLost { round, worker } => format!("round {round}: {worker} lost: no sign of life"),
+        RunEvent::WorkerLost { round, worker } => format!("round {round}: {worker} lost: no heartbeat"),
         RunEvent::WorkerReturned { round, worker } => format!("round {round}: {worker} is back"),
         RunEvent::WorkerStuck { round, worker, seconds } => {
             format!("round {round}: {worker} is connected but has made no progress for {seconds} s")
@@ -114,7 +114,7 @@ fn round_line(event: &RunEvent) -> String {
         RunEvent::SchemaAgreed { sites, columns, inputs, predicts, classes, notes } => {
             let what = if predicts.is_empty() { "classes" } else { predicts };
             let classes = if classes.is_empty() { String::new() } else { format!(": {}", names(classes)) };
-            // A column of words is an input for each of them.
+            // A categorical column has one input per category.
             let inputs = match columns {
                 0 => count(*inputs, "input"),
                 columns if columns == inputs => count(*inputs, "column"),
@@ -124,7 +124,7 @@ fn round_line(event: &RunEvent) -> String {
             [vec![told], notes.clone()].concat().join("; ")
         }
         RunEvent::MetricMissing { round, metric, measured } => format!(
-            "round {round}: `evaluation.best` asks for `{metric}`, which nobody measured; known are {}",
+            "round {round}: `evaluation.best` asks for `{metric}`, which was not measured; available metrics: {}",
             names(measured)
         ),
         RunEvent::Late { round, workers, stuck } => {
@@ -137,9 +137,9 @@ fn round_line(event: &RunEvent) -> String {
         }
         RunEvent::RoundShort { round, updates, needed, substitutes } => {
             let more = if substitutes.is_empty() {
-                "nobody else can be asked".into()
+                "no other workers are available".into()
             } else {
-                format!("asked in addition: {}", names(substitutes))
+                format!("also assigned: {}", names(substitutes))
             };
             format!("round {round}: deadline passed with {updates} of {needed} updates; {more}")
         }
@@ -165,7 +165,7 @@ fn round_line(event: &RunEvent) -> String {
         RunEvent::ModelReceived { worker, parameters, .. } => {
             format!("{worker} gave the first weights: {parameters} parameters")
         }
-        // `line` has the others; a new kind is shown rather than lost.
+        // `line` handles the remaining events. Print any new variant instead of dropping it.
         other => format!("{other:?}"),
     }
 }
@@ -214,13 +214,13 @@ fn metrics_line(metrics: &Metrics) -> String {
     format!("round {}: {}", metrics.round, parts.join(", "))
 }
 
-/// The area under the ROC curve, mean over the classes that have one; of two classes both have the same.
+/// Returns the mean AUC of the classes that have one. With two classes, both have the same AUC.
 pub fn mean_area(areas: &[Option<f64>]) -> Option<f64> {
     let known: Vec<f64> = areas.iter().copied().flatten().collect();
     (!known.is_empty()).then(|| known.iter().sum::<f64>() / known.len() as f64)
 }
 
-/// A metric of the model's own, and how the tenth of the workers fares that it is worst for.
+/// Formats a custom metric, with its value for the worst 10 % of workers if known.
 fn named(value: f64, workers: Option<&Spread>) -> String {
     let worst = |spread: &Spread| format!(" (worst tenth {:.4})", spread.worst_decile);
     format!("{value:.4}{}", workers.map_or_else(String::new, worst))
@@ -230,7 +230,7 @@ fn because(reason: &str, detail: &str) -> String {
     if detail.is_empty() { reason.to_owned() } else { format!("{reason} ({detail})") }
 }
 
-/// At most eight names: a cohort may have thousands.
+/// Joins up to eight names and counts the rest, because a cohort may have thousands.
 fn names(workers: &[String]) -> String {
     match workers {
         [first @ .., _] if first.len() >= 8 => {
@@ -246,7 +246,7 @@ pub(crate) mod tests {
     use proto::{digest::Digest, event::AverageMetrics, spec::EvaluationSpec};
     use std::collections::BTreeMap;
 
-    /// The metrics of a round that went well.
+    /// Returns the metrics of a typical successful round.
     pub(crate) fn metrics(round: u64, accuracy: f64) -> Metrics {
         Metrics {
             seconds: 12.34,
@@ -278,11 +278,11 @@ pub(crate) mod tests {
             (RunEvent::Submitted { name: "a".into() }, "submitted"),
             (
                 RunEvent::Waiting { eligible: 1, needed: 2 },
-                "waiting for workers: 1 of 2 connected that can take part",
+                "waiting for workers: 1 of 2 eligible workers connected",
             ),
             (
                 RunEvent::Quarantined { worker, rejections: 3 },
-                "w2 quarantined after 3 rejected updates in a row; `starling worker release w2` lets it back",
+                "w2 quarantined after 3 rejected updates in a row; `starling worker release w2` readmits it",
             ),
             (
                 RunEvent::RoundMetrics { metrics: metrics(3, 0.931).into() },
@@ -350,7 +350,7 @@ pub(crate) mod tests {
                 },
                 "round 3: w2 declined: data",
             ),
-            (RunEvent::WorkerLost { round, worker: worker.clone() }, "round 3: w2 lost: no sign of life"),
+            (RunEvent::WorkerLost { round, worker: worker.clone() }, "round 3: w2 lost: no heartbeat"),
             (RunEvent::WorkerReturned { round, worker }, "round 3: w2 is back"),
         ]);
     }
@@ -404,15 +404,15 @@ pub(crate) mod tests {
             ),
             (
                 RunEvent::MetricMissing { round, metric: "f2".into(), measured: owned(&["loss", "f1"]) },
-                "round 3: `evaluation.best` asks for `f2`, which nobody measured; known are loss, f1",
+                "round 3: `evaluation.best` asks for `f2`, which was not measured; available metrics: loss, f1",
             ),
             (
                 RunEvent::RoundShort { round, updates: 1, needed: 3, substitutes: vec![] },
-                "round 3: deadline passed with 1 of 3 updates; nobody else can be asked",
+                "round 3: deadline passed with 1 of 3 updates; no other workers are available",
             ),
             (
                 RunEvent::RoundShort { round, updates: 1, needed: 3, substitutes: owned(&["c"]) },
-                "round 3: deadline passed with 1 of 3 updates; asked in addition: c",
+                "round 3: deadline passed with 1 of 3 updates; also assigned: c",
             ),
             (
                 RunEvent::RoundCommitted { round, participants: 2, model_digest: Digest::of(b"") },
@@ -433,7 +433,7 @@ pub(crate) mod tests {
             let line = Metrics { federated_loss: Some(0.5), eval_metrics: others, ..metrics(round, 0.5) };
             line.missing(&evaluation(metric)).map(|event| super::line(&event))
         };
-        assert!(told(1, "f2").unwrap().contains("`f2`, which nobody measured; known are loss"));
+        assert!(told(1, "f2").unwrap().contains("`f2`, which was not measured; available metrics: loss"));
         assert_eq!(
             [told(3, "f2"), told(1, "f1"), told(1, "loss"), told(1, "train_loss")],
             [const { None }; 4]

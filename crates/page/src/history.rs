@@ -1,32 +1,32 @@
-//! Memory of a run's lines of metrics: sums, the newest line, and a curve of bounded length, so that a page
-//! of a run with a hundred thousand rounds costs as much as one with two hundred.
+//! A bounded summary of a run's metrics: totals, the latest record and a downsampled curve. The cost of
+//! rendering a page therefore does not grow with the number of rounds.
 
 use crate::plot::Point;
 use proto::event::Metrics;
 use serde::Serialize;
 
-/// Points of a curve; even.
+/// Maximum number of points in the curve. Must be even.
 const MOST: usize = 256;
 
-/// Sums over all lines.
+/// Totals over all rounds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Totals {
     /// Payload bytes sent to workers.
     pub bytes_down: u64,
     /// Payload bytes received from workers.
     pub bytes_up: u64,
-    /// Updates rejected.
+    /// Number of rejected updates.
     pub rejected: u64,
 }
 
-/// Lines so far.
+/// A bounded summary of the metrics records seen so far.
 #[derive(Debug, Clone, PartialEq)]
 pub struct History {
-    /// The round of the next line.
+    /// The next round expected.
     next: u64,
-    /// Lines in a point.
+    /// Number of records merged into each point.
     stride: usize,
-    /// Lines in the last point.
+    /// Number of records merged into the last point so far.
     filled: usize,
     points: Vec<Point>,
     totals: Totals,
@@ -40,7 +40,7 @@ impl Default for History {
 }
 
 impl History {
-    /// Takes the next line; one that was taken before is not taken again.
+    /// Adds a metrics record. Ignores rounds that were already added.
     pub fn push(&mut self, line: &Metrics) {
         if line.round < self.next {
             return;
@@ -62,35 +62,35 @@ impl History {
             }
         }
         if self.points.len() > MOST {
-            // An odd number: the last one stands alone, and is filled further.
+            // The count is odd, so the last point stays unpaired and continues to be filled.
             let pairs = self.points.chunks(2).filter_map(|two| two.iter().cloned().reduce(merged));
             self.points = pairs.collect();
             self.stride *= 2;
         }
     }
 
-    /// The round of the next line that is wanted.
+    /// Returns the next round expected.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// The curve, in order of rounds.
+    /// Returns the curve, ordered by round.
     pub fn points(&self) -> &[Point] {
         &self.points
     }
 
-    /// Sums over all lines.
+    /// Returns the totals over all rounds.
     pub fn totals(&self) -> Totals {
         self.totals
     }
 
-    /// The newest line.
+    /// Returns the latest metrics record.
     pub fn last(&self) -> Option<&Metrics> {
         self.last.as_ref()
     }
 }
 
-/// Two points as one: the later value of each kind, where there is one.
+/// Merges two consecutive points, preferring the later value of each metric.
 fn merged(first: Point, then: Point) -> Point {
     let mut eval_metrics = first.eval_metrics;
     eval_metrics.extend(then.eval_metrics);

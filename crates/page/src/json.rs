@@ -1,4 +1,4 @@
-//! Runs, workers and events as JSON, with the names that the command line's `--json` uses.
+//! JSON for runs, workers and events, with the same field names as the command line's `--json`.
 
 use crate::{
     describe::{run_json, worker_json},
@@ -6,13 +6,15 @@ use crate::{
 };
 use serde_json::{Value, json};
 
-/// Part of the runs: an object with runs, page, pages.
+/// Returns one page of runs as an object with `runs`, `page` and `pages`.
 pub fn runs(part: &ListPage<Run>) -> Value {
     json!({ "runs": part.items.iter().map(run).collect::<Vec<_>>(), "page": part.page, "pages": part.pages })
 }
 
-/// A run as `starling run list --json` prints it, and last (its newest line of metrics), bytes_down,
-/// bytes_up, rejected (over all rounds), cohort (how many are in which state), rejections, privacy, events.
+/// Returns a run in the format of `starling run list --json`, with extra fields.
+///
+/// They are `last` (the latest metrics), `bytes_down`, `bytes_up` and `rejected` (totals over all rounds),
+/// `cohort` (counts by state), `rejections`, `privacy` and `events`.
 pub fn run(run: &Run) -> Value {
     let mut all = run_json(&run.summary);
     all["last"] = json!(run.last);
@@ -35,7 +37,8 @@ fn cohort(cohort: &Cohort) -> Value {
     })
 }
 
-/// A run with spec, metrics (the newest lines), curve (all rounds, thinned) and log (its newest events).
+/// Returns a run with the extra fields `spec`, `metrics` (latest records), `curve` (all rounds, downsampled)
+/// and `log` (latest events).
 pub fn detail(detail: &Detail) -> Value {
     let mut all = run(&detail.run);
     all["spec"] = detail.spec.clone();
@@ -45,7 +48,7 @@ pub fn detail(detail: &Detail) -> Value {
     all
 }
 
-/// An event as `starling run watch --json` prints it.
+/// Returns an event in the format of `starling run watch --json`.
 pub fn line(line: &Line) -> Value {
     let mut all = match &line.body {
         Value::Object(map) => map.clone(),
@@ -56,7 +59,8 @@ pub fn line(line: &Line) -> Value {
     Value::Object(all)
 }
 
-/// Part of the workers: an object with known, connected, quarantined, workers, page, pages.
+/// Returns one page of workers as an object with `known`, `connected`, `quarantined`, `workers`, `page` and
+/// `pages`.
 pub fn workers(workers: &Workers) -> Value {
     let mut all = json!(workers.census);
     all["workers"] = workers.part.items.iter().map(worker_json).collect();

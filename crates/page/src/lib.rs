@@ -1,8 +1,9 @@
-//! How runs, workers and peers look, to whoever shows them: words and JSON for the command line, pictures,
-//! pages for a browser, metrics for Prometheus, and the small HTTP server that hands them out.
+//! Presentation of runs, workers and peers: text and JSON for the command line, plots, the HTML dashboard,
+//! Prometheus metrics and a small HTTP server.
 //!
-//! Nothing here asks anybody anything: who serves a page collects what it shows ([`view`]) and calls
-//! [`html`], [`metrics`] or [`json`] on it, which are functions of that alone. [`http`] knows no page.
+//! This crate does not query other services. The caller collects the data in the [`view`] types and passes it
+//! to the pure functions in [`html`], [`metrics`] or [`json`]. The server in [`http`] is independent of the
+//! pages that it serves.
 
 pub mod confusion;
 pub mod describe;

@@ -1,4 +1,4 @@
-//! The peers of a decentralised run as an observer sees them: as JSON, as metrics and as a table; the page is
+//! An observer's view of the peers in a decentralised run, as JSON, metrics or a table. The HTML version is
 //! [`html::peers`](crate::html::peers).
 
 use crate::{
@@ -8,13 +8,13 @@ use crate::{
 };
 use serde::Serialize;
 
-/// Whether a peer takes part.
+/// Liveness of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// The peer answers, and whoever answers can reach it.
+    /// The peer responds, and all other responding peers can reach it.
     Alive,
-    /// The peer does not answer here, or somebody who does cannot reach it.
+    /// The observer or a responding peer cannot reach the peer.
     Suspect,
     /// The peer left or was evicted.
     Left,
@@ -23,7 +23,7 @@ pub enum State {
 impl State {
     const ALL: [Self; 3] = [Self::Alive, Self::Suspect, Self::Left];
 
-    /// The name, as JSON has it.
+    /// Returns the name used in JSON.
     pub fn label(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -33,89 +33,90 @@ impl State {
     }
 }
 
-/// A peer: where and who it is by the membership, the rest as it last said itself.
+/// Status of one peer. Its identity and address come from the membership list, and its progress from its last
+/// report.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Peer {
     /// Name of the peer.
     pub name: String,
-    /// Address at which it is reached.
+    /// Network address of the peer.
     pub address: String,
-    /// Life of the peer, counted by itself.
+    /// Incarnation number, which the peer itself increments.
     pub incarnation: u64,
-    /// Whether the peer takes part.
+    /// Liveness of the peer.
     pub state: State,
-    /// Peers that answer and cannot reach it.
+    /// Names of the responding peers that cannot reach this peer.
     pub suspected_by: Vec<String>,
-    /// Seconds since it last answered; absent: never.
+    /// Seconds since the peer last responded, or `None` if it never has.
     pub last_heard_s: Option<f64>,
-    /// Why it does not answer.
+    /// The reason why the peer does not respond.
     pub trouble: Option<String>,
     /// Last report of the peer.
     #[serde(flatten)]
     pub said: Said,
 }
 
-/// Report of a peer about itself, with the names of its `status` and its `metrics.jsonl`.
+/// A peer's own report. Field names match its `status` output and `metrics.jsonl`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Said {
-    /// meeting, training, waiting, leaving, over or finished.
+    /// One of `meeting`, `training`, `waiting`, `leaving`, `over` or `finished`.
     pub phase: Option<String>,
-    /// Training rounds done.
+    /// Number of completed training rounds.
     pub round: Option<u64>,
-    /// Training rounds of the run.
+    /// Total number of training rounds in the run.
     pub rounds: Option<u64>,
-    /// Epoch of the membership that the peer knows.
+    /// Latest membership epoch known to the peer.
     pub epoch: Option<u64>,
-    /// Mass that it divides by.
+    /// Push-sum weight by which the peer divides its vector.
     pub w: Option<f64>,
-    /// Mass that it has with what waits for a mix.
+    /// Push-sum weight that the peer holds, including shares not yet mixed in.
     pub holding: Option<f64>,
-    /// Mass that it answers for.
+    /// Push-sum weight that the peer is accountable for.
     pub account: Option<f64>,
-    /// Whether its books are right.
+    /// Whether the peer's weight accounting balances.
     pub balanced: Option<bool>,
-    /// `(1/n) Σ‖z_i − z̄‖²` after its newest line.
+    /// Consensus distance `(1/n) Σ‖z_i − z̄‖²` in the latest metrics record.
     pub consensus_distance: Option<f64>,
-    /// Consensus distance that follows from the topology and the last changes.
+    /// Consensus distance predicted from the topology and recent updates.
     pub consensus_predicted: Option<f64>,
-    /// Σ w of those who reported to it.
+    /// Sum of the push-sum weights of the peers that reported to this peer.
     pub mass: Option<f64>,
-    /// The sum that they published.
+    /// Total weight that those peers published.
     pub mass_published: Option<f64>,
-    /// Bytes of vectors and masses in the round of its newest line.
+    /// Bytes of vectors and weights sent in the latest recorded round.
     pub bytes_sent: Option<u64>,
-    /// Bytes received in the round of its newest line.
+    /// Bytes received in the latest recorded round.
     pub bytes_received: Option<u64>,
-    /// ε of all that left the peer, in a private run.
+    /// Total ε of everything that the peer has sent, in a private run.
     pub epsilon: Option<f64>,
 }
 
-/// All peers of a run.
+/// Status of all peers of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Peers {
-    /// The run's name; absent: nobody has answered yet.
+    /// Name of the run, or `None` if no peer has responded yet.
     pub run: Option<String>,
-    /// Milliseconds since 1970.
+    /// Time of the observation, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The peers in the order of their names.
+    /// The peers, sorted by name.
     pub peers: Vec<Peer>,
-    /// Members that were told of beside them: too many, or with a name that no peer could have.
+    /// Number of reported members that were ignored because of the size limit or an invalid name.
     pub ignored: usize,
 }
 
 impl Peers {
-    /// How many are in a state.
+    /// Returns the number of peers in `state`.
     pub fn count(&self, state: State) -> usize {
         self.peers.iter().filter(|peer| peer.state == state).count()
     }
 
-    /// Whether every peer that has not left is done.
+    /// Returns true if at least one peer remains and all remaining peers have finished.
     pub fn finished(&self) -> bool {
         let mut there = self.peers.iter().filter(|peer| peer.state != State::Left).peekable();
         there.peek().is_some() && there.all(|peer| peer.said.phase.as_deref() == Some("finished"))
     }
 
-    /// The state of the run in one line.
+    /// Returns a one-line summary of the peers' states.
     pub fn headline(&self) -> String {
         let run = self.run.as_deref().unwrap_or("no peer has answered yet");
         let ignored = if self.ignored > 0 { format!(", {} ignored", self.ignored) } else { String::new() };
@@ -123,13 +124,13 @@ impl Peers {
         format!("{run}: {alive} alive, {suspect} suspect, {left} left{ignored}")
     }
 
-    /// Headline and table for a terminal.
+    /// Formats the summary and the peer table for a terminal.
     pub fn text(&self) -> String {
         let rows: Vec<Vec<String>> = self.peers.iter().map(Peer::cells).collect();
         format!("{}\n\n{}", self.headline(), table(&HEADING, &rows))
     }
 
-    /// Metrics for Prometheus.
+    /// Encodes the peers' Prometheus metrics.
     pub fn metrics(&self) -> String {
         let label = |peer: &Peer| vec![("peer", peer.name.clone())];
         let states = State::ALL.into_iter().fold(
@@ -146,7 +147,7 @@ impl Peers {
     }
 }
 
-/// Headings of a peer's cells.
+/// Column headings of the peer table.
 pub(crate) const HEADING: [&str; 13] = [
     "peer",
     "state",
@@ -164,7 +165,7 @@ pub(crate) const HEADING: [&str; 13] = [
 ];
 
 impl Peer {
-    /// A row of the table.
+    /// Returns this peer's table row.
     pub(crate) fn cells(&self) -> Vec<String> {
         let said = &self.said;
         let float = |value: Option<f64>| or_dash(value, |value| format!("{value:.4}"));
@@ -174,7 +175,7 @@ impl Peer {
             state = format!("{state}, not reached by {}", self.suspected_by.len());
         }
         if said.balanced == Some(false) {
-            state = format!("{state}, books WRONG");
+            state = format!("{state}, weight accounting WRONG");
         }
         vec![
             self.name.clone(),
@@ -198,30 +199,34 @@ impl Peer {
 
 type Of = fn(&Peer) -> Option<f64>;
 
-/// Everything that a peer has one of. `round`, `rounds` and `epsilon` are also names of a coordinator's runs, where
-/// they mean something else; they stay for whoever asks for them.
+/// Metrics with one sample per peer. `round`, `rounds` and `epsilon` clash with coordinator metrics that mean
+/// something else, and are kept only for compatibility.
 const FIELDS: &[(&str, &str, Of)] = &[
     ("peer_round", "Training rounds done", round),
     ("peer_rounds", "Training rounds of the run", rounds),
-    ("peer_epsilon", "Privacy spent, of all that left the peer", |peer| peer.said.epsilon),
+    ("peer_epsilon", "Total ε of everything that the peer has sent", |peer| peer.said.epsilon),
     ("round", "Old name of starling_peer_round", round),
     ("rounds", "Old name of starling_peer_rounds", rounds),
     ("epsilon", "Old name of starling_peer_epsilon", |peer| peer.said.epsilon),
-    ("epoch", "The peer's epoch of the membership", |peer| peer.said.epoch.map(|epoch| epoch as f64)),
-    ("incarnation", "The peer's life", |peer| Some(peer.incarnation as f64)),
-    ("w", "Mass that the peer divides by", |peer| peer.said.w),
-    ("holding", "Mass that the peer has", |peer| peer.said.holding),
-    ("account", "Mass that the peer answers for", |peer| peer.said.account),
-    ("mass", "Mass of all who reported to the peer", |peer| peer.said.mass),
-    ("mass_published", "Mass that they answer for", |peer| peer.said.mass_published),
+    ("epoch", "Membership epoch known to the peer", |peer| peer.said.epoch.map(|epoch| epoch as f64)),
+    ("incarnation", "Incarnation number of the peer", |peer| Some(peer.incarnation as f64)),
+    ("w", "Push-sum weight that the peer divides by", |peer| peer.said.w),
+    ("holding", "Push-sum weight that the peer holds", |peer| peer.said.holding),
+    ("account", "Push-sum weight that the peer is accountable for", |peer| peer.said.account),
+    ("mass", "Total weight of the peers that reported to this peer", |peer| peer.said.mass),
+    ("mass_published", "Total weight that the reporting peers are accountable for", |peer| {
+        peer.said.mass_published
+    }),
     ("consensus_distance", "Mean squared distance of the models from their mean", |peer| {
         peer.said.consensus_distance
     }),
-    ("consensus_predicted", "The same as the topology predicts it", |peer| peer.said.consensus_predicted),
-    ("bytes_sent", "Bytes sent in the round of the newest line", |peer| {
+    ("consensus_predicted", "Consensus distance predicted from the topology", |peer| {
+        peer.said.consensus_predicted
+    }),
+    ("bytes_sent", "Bytes sent in the latest recorded round", |peer| {
         peer.said.bytes_sent.map(|bytes| bytes as f64)
     }),
-    ("bytes_received", "Bytes received in the round of the newest line", |peer| {
+    ("bytes_received", "Bytes received in the latest recorded round", |peer| {
         peer.said.bytes_received.map(|bytes| bytes as f64)
     }),
     ("last_heard_s", "Seconds since the peer last answered", |peer| peer.last_heard_s),

@@ -1,4 +1,4 @@
-//! Accuracy, loss and ε over the rounds as an SVG: the one picture that everybody wants of a run.
+//! Plots a run's accuracy, loss and ε against rounds as SVG.
 
 use plotters::{coord::Shift, prelude::*};
 use proto::event::Metrics;
@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const WIDTH: u32 = 900;
 const PANEL_HEIGHT: u32 = 320;
-/// Metrics of a model's own that are drawn, in order of names.
+/// Maximum number of custom metrics to plot, chosen in name order.
 const NAMED: usize = 8;
-/// A curve of more points is a line without dots.
+/// Maximum number of points for which a curve shows markers.
 const DOTS: usize = 100;
-/// Axes and text.
+/// Colour of axes and text.
 pub const INK: RGBColor = RGBColor(60, 64, 72);
-/// Lines of the mesh.
+/// Colour of grid lines.
 pub const GRID: RGBColor = RGBColor(226, 228, 232);
-/// The first curve.
+/// Colour of the first curve.
 pub const BLUE: RGBColor = RGBColor(31, 100, 180);
 const ORANGE: RGBColor = RGBColor(214, 108, 20);
 const GREEN: RGBColor = RGBColor(30, 132, 84);
@@ -23,28 +23,28 @@ const PURPLE: RGBColor = RGBColor(120, 70, 170);
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
-/// Values of a round that a picture shows, in the units of [`Metrics`].
+/// The plotted values of one round, in the units of [`Metrics`].
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Point {
-    /// The round, from 0.
+    /// Zero-based round number.
     pub round: u64,
     /// Accuracy on the coordinator's held-out set.
     pub eval_accuracy: Option<f64>,
     /// Accuracy on the workers' held-out sets.
     pub federated_accuracy: Option<f64>,
-    /// Accuracy of the worst tenth of the workers.
+    /// Accuracy of the worst 10 % of workers.
     pub worst_decile: Option<f64>,
-    /// Accuracy of personal models.
+    /// Mean accuracy of the personalised models.
     pub personal_accuracy: Option<f64>,
     /// Loss on the coordinator's held-out set.
     pub eval_loss: Option<f64>,
     /// Loss on the workers' held-out sets.
     pub federated_loss: Option<f64>,
-    /// Loss of the counted updates.
+    /// Training loss of the aggregated updates.
     pub train_loss: Option<f64>,
-    /// ε of all that was released from the data.
+    /// Total ε of all releases from the data set.
     pub epsilon: Option<f64>,
-    /// Metrics that the model names itself, the first few names.
+    /// The first few custom metrics, in name order.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub eval_metrics: BTreeMap<String, f64>,
 }
@@ -74,25 +74,26 @@ impl From<&Metrics> for Point {
 }
 
 impl Point {
-    /// The accuracy; of a run that has none, such as one that predicts a number, the first metric that its model names.
+    /// Returns the name and value of the main metric: accuracy if there is one, or else the first custom
+    /// metric.
     pub fn score(&self) -> Option<(&str, f64)> {
         let accuracy = self.eval_accuracy.or(self.federated_accuracy).map(|accuracy| ("accuracy", accuracy));
         accuracy.or_else(|| self.eval_metrics.first_key_value().map(|(name, value)| (name.as_str(), *value)))
     }
 }
 
-/// Why there is no picture.
+/// Failure to draw a plot.
 #[derive(Debug, thiserror::Error)]
 pub enum PlotError {
     /// Nothing was measured yet.
     #[error("{0}: no round has an accuracy or a loss yet, so there is nothing to draw")]
     Nothing(String),
-    /// The library failed.
+    /// The plotting library failed.
     #[error("cannot draw: {0}")]
     Library(String),
 }
 
-/// A named line; points are (rounds done, value).
+/// A named curve. Each point is `(completed rounds, value)`.
 struct Curve<'a> {
     name: &'a str,
     colour: RGBColor,
@@ -107,7 +108,7 @@ pub fn svg(title: &str, metrics: &[Metrics]) -> Result<String, PlotError> {
     of_points(title, &metrics.iter().map(Point::from).collect::<Vec<_>>())
 }
 
-/// Draws what is remembered of a run's metrics.
+/// Draws points that have already been extracted from a run's metrics.
 ///
 /// # Errors
 /// As for [`svg`].
@@ -127,7 +128,7 @@ pub fn of_points(title: &str, points: &[Point]) -> Result<String, PlotError> {
         curve("workers' held-out loss", GREEN, |point| point.federated_loss, 1.0),
         curve("training loss", ORANGE, |point| point.train_loss, 1.0),
     ];
-    let epsilon = [curve("ε of all that was released from the data", ORANGE, |point| point.epsilon, 1.0)];
+    let epsilon = [curve("total ε of the data set", ORANGE, |point| point.epsilon, 1.0)];
     let named = named(points);
     let panels = [("accuracy, %", &accuracy[..]), ("loss", &loss[..]), ("ε", &epsilon[..])];
     let panels: Vec<(&str, &[Curve<'_>])> = panels
@@ -143,7 +144,7 @@ pub fn of_points(title: &str, points: &[Point]) -> Result<String, PlotError> {
     Ok(text)
 }
 
-/// A curve for each metric of the model's own: their units differ.
+/// Returns one curve per custom metric. Each gets its own panel, because their units differ.
 fn named(points: &[Point]) -> Vec<Curve<'_>> {
     let names: BTreeSet<&str> =
         points.iter().flat_map(|point| point.eval_metrics.keys().map(String::as_str)).collect();
@@ -203,7 +204,7 @@ fn panel(area: &Area<'_>, label: &str, curves: &[Curve<'_>]) -> Drawn {
     }
     chart
         .configure_series_labels()
-        // The corner that a run's curves leave free: loss falls, the others rise.
+        // Put the legend in the corner that the curves leave free.
         .position(if rises { SeriesLabelPosition::LowerRight } else { SeriesLabelPosition::UpperRight })
         .background_style(WHITE.mix(0.85))
         .border_style(GRID)
@@ -212,7 +213,7 @@ fn panel(area: &Area<'_>, label: &str, curves: &[Curve<'_>]) -> Drawn {
     Ok(())
 }
 
-/// The values with a little air around them; never empty.
+/// Returns a non-empty range that covers the values with a small margin.
 fn range(values: impl Iterator<Item = f64>) -> (f64, f64) {
     let (low, high) = values
         .fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(value), high.max(value)));
@@ -229,7 +230,7 @@ mod tests {
     fn the_picture_has_a_point_for_every_value() {
         let lines: Vec<Metrics> = (0..5).map(|round| metrics(round, 0.5 + 0.1 * round as f64)).collect();
         let text = svg("digits-1", &lines).unwrap();
-        // Five of the accuracy, five of each of the two losses.
+        // Five markers for the accuracy, and five for each of the two losses.
         assert_eq!(text.matches("<circle").count(), 15);
         for want in ["digits-1", "accuracy, %", "held-out loss", "training loss", "rounds", "</svg>"] {
             assert!(text.contains(want), "{want}");
@@ -244,7 +245,7 @@ mod tests {
             .collect();
         let text = svg("digits-1", &lines).unwrap();
         assert_eq!(text.matches("<circle").count(), 20);
-        assert!(text.contains("ε of all that was released") && text.contains("height=\"960\""), "{text}");
+        assert!(text.contains("total ε of the data set") && text.contains("height=\"960\""), "{text}");
     }
 
     #[test]

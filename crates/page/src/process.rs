@@ -1,27 +1,27 @@
-//! Memory, processor time and open files of a process, as Linux tells them under `/proc`.
+//! Reads the memory, CPU time and open files of a process from Linux's `/proc`.
 
 use std::{fs, path::Path};
 
-/// Linux counts times in these (`USER_HZ`), whatever its own clock.
+/// Clock ticks per second in `/proc` (`USER_HZ`), which is independent of the kernel's timer frequency.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Resources that a process uses; `None` where the kernel does not say.
+/// Resource use of a process. A field is `None` if the kernel does not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
     /// Resident memory in bytes.
     pub resident_bytes: Option<u64>,
-    /// Processor seconds, user and system, of all threads.
+    /// User and system CPU seconds, summed over all threads.
     pub cpu_seconds: Option<f64>,
-    /// Open files.
+    /// Number of open files.
     pub open_files: Option<usize>,
-    /// Files that the process may have open.
+    /// Limit on the number of open files.
     pub open_files_max: Option<u64>,
-    /// Start of the process, in seconds since 1970.
+    /// Start time of the process, in seconds since the Unix epoch.
     pub started_s: Option<f64>,
 }
 
 impl Usage {
-    /// Resources of the process that asks.
+    /// Returns the resource use of the current process.
     pub fn of_this_process() -> Self {
         let id = std::process::id();
         Self {
@@ -34,23 +34,22 @@ impl Usage {
     }
 }
 
-/// Largest resident memory of a process so far, in bytes (`VmHWM`); `None` where the kernel does not
-/// say.
+/// Returns the peak resident memory of a process in bytes (`VmHWM`), if available.
 pub fn peak_memory(id: u32) -> Option<u64> {
     kilobytes(&fs::read_to_string(format!("/proc/{id}/status")).ok()?, "VmHWM:")
 }
 
-/// Resident memory of a process, in bytes; `None` where the kernel does not say.
+/// Returns the resident memory of a process in bytes, if available.
 pub fn resident_memory(id: u32) -> Option<u64> {
     kilobytes(&fs::read_to_string(format!("/proc/{id}/status")).ok()?, "VmRSS:")
 }
 
-/// Memory that new processes can have without swapping, in bytes.
+/// Returns the memory available to new processes without swapping, in bytes.
 pub fn available_memory() -> Option<u64> {
     kilobytes(&fs::read_to_string("/proc/meminfo").ok()?, "MemAvailable:")
 }
 
-/// Bytes that this process may use: the least limit of its control groups, or the machine's memory.
+/// Returns this process's memory limit in bytes: the smallest of its cgroup limits and the machine's memory.
 pub fn memory_limit() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
@@ -60,43 +59,42 @@ pub fn memory_limit() -> Option<u64> {
         .ancestors()
         .take_while(|folder| folder.starts_with(root))
         .map(|folder| folder.join("memory.max"));
-    // The second version of control groups, then the first.
+    // Check the cgroup v1 limit as well as the v2 limits.
     let files = files.chain([root.join("memory/memory.limit_in_bytes")]);
     let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
     let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| kilobytes(&text, "MemTotal:"));
     limits.chain(machine).min()
 }
 
-/// Open files of a process; `None` where the kernel does not say.
+/// Returns the number of files that a process has open, if available.
 pub fn open_files(id: u32) -> Option<usize> {
     Some(fs::read_dir(format!("/proc/{id}/fd")).ok()?.count())
 }
 
-/// Files that a process may have open; `None` where there is no limit.
+/// Returns a process's limit on open files, or `None` if it has no limit.
 fn open_files_max(id: u32) -> Option<u64> {
     number(&fs::read_to_string(format!("/proc/{id}/limits")).ok()?, "Max open files")
 }
 
-/// Processor seconds of a process so far, user and system, all threads; `None` where the kernel does
-/// not say.
+/// Returns the user and system CPU seconds of all threads of a process, if available.
 pub fn cpu_seconds(id: u32) -> Option<f64> {
     const USER: usize = 14;
     const SYSTEM: usize = 15;
     Some((ticks(id, USER)? + ticks(id, SYSTEM)?) / TICKS_PER_SECOND)
 }
 
-/// Start of a process, in seconds since 1970.
+/// Returns the start time of a process, in seconds since the Unix epoch.
 fn started(id: u32) -> Option<f64> {
-    /// Counted from the start of the machine.
+    /// Field number of the start time, which is measured in ticks since boot.
     const START: usize = 22;
     let booted = number(&fs::read_to_string("/proc/stat").ok()?, "btime")?;
     Some(booted as f64 + ticks(id, START)? / TICKS_PER_SECOND)
 }
 
-/// A field of `/proc/ID/stat`, by its number in the manual.
+/// Reads a field of `/proc/ID/stat`, numbered as in proc(5).
 fn ticks(id: u32, field: usize) -> Option<f64> {
     let text = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    // The name of the program, the second field, stands in parentheses and may hold anything.
+    // The second field is the command name in parentheses, which may contain any character.
     text.rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse().ok()
 }
 
@@ -104,7 +102,7 @@ fn kilobytes(text: &str, key: &str) -> Option<u64> {
     number(text, key).map(|kib| kib * 1024)
 }
 
-/// The first number after a key at the beginning of a line.
+/// Returns the first number on the line that starts with `key`.
 fn number(text: &str, key: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(key))?;
     line.split_whitespace().next()?.parse().ok()
@@ -128,7 +126,7 @@ mod tests {
         let me = std::process::id();
         assert!(available_memory().unwrap() > 0);
         let resident = resident_memory(me).unwrap();
-        // The kernel's counters lag behind by some pages for each processor.
+        // The kernel's counters can lag by a few pages per CPU.
         assert!(resident > 100_000 && peak_memory(me).unwrap() > resident / 2);
         let before = cpu_seconds(me).unwrap();
         let busy = std::time::Instant::now();

@@ -1,15 +1,17 @@
-//! The last evaluation by workers in tables: the rates of each class, and the scores of those who let themselves be named.
+//! Formats the latest federated evaluation as tables: per-class metrics, and the scores of workers that
+//! agreed to be named.
 
 use crate::table::{or_dash, percent, table};
 use proto::event::{Metrics, WorkerScores};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most classes that have a row each.
+/// Maximum number of classes for which per-class rows are shown.
 const CLASSES: usize = 20;
-/// Name of all workers together, which no worker can have.
+/// Row label for the aggregate of all workers. It is not a valid worker name.
 const ALL: &str = "(all)";
 
-/// Tables of the last round that workers have evaluated; classes without one of these `names` are numbered.
+/// Returns the tables for the last round that workers evaluated. Classes without an entry in `names` are
+/// numbered.
 pub(crate) fn tables(metrics: &[Metrics], names: &[String]) -> Vec<String> {
     let is_evaluated = |line: &&Metrics| line.clients.is_some() || !line.by_worker.is_empty();
     let Some(line) = metrics.iter().rev().find(is_evaluated) else { return Vec::new() };

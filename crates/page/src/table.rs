@@ -1,6 +1,6 @@
-//! Tables for people: columns as wide as their content, numbers to the right.
+//! Plain-text tables and human-readable formatting of numbers, sizes and times.
 
-/// Lays out rows under a heading; columns whose cells are all numbers are aligned to the right.
+/// Formats rows under a heading. Columns that contain only numbers are right-aligned.
 pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     let cell = |row: &[String], column: usize| row.get(column).cloned().unwrap_or_default();
     let columns: Vec<(usize, bool)> = (0..heading.len())
@@ -21,7 +21,7 @@ pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     head.chain(rows.iter().map(|row| line(&|i| cell(row, i)))).collect::<Vec<_>>().join("\n")
 }
 
-/// Lays out names and values, one a line.
+/// Formats name and value pairs, one per line.
 pub fn pairs(rows: &[(&str, String)]) -> String {
     let width = rows.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     rows.iter().map(|(name, value)| format!("{name:<width$}  {value}")).collect::<Vec<_>>().join("\n")
@@ -31,13 +31,13 @@ fn is_number(cell: &str) -> bool {
     cell.is_empty() || cell == "–" || cell.starts_with(|c: char| c.is_ascii_digit() || c == '-')
 }
 
-/// The best round and what it reached.
+/// Formats the best round and its metric value.
 pub fn best(round: u64, metric: &str, value: f64) -> String {
     let value = if metric == "accuracy" { percent(value) } else { format!("{value:.4}") };
     format!("round {round}, {metric} {value}")
 }
 
-/// A whole number with its thousands apart.
+/// Formats an integer with thousands separators.
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
     let apart = |at: usize| at > 0 && (digits.len() - at).is_multiple_of(3);
@@ -48,12 +48,12 @@ pub fn count(number: u64) -> String {
         .collect()
 }
 
-/// A number of things: `1 round`, `2 rounds`.
+/// Formats a count with a singular or plural noun: `1 round`, `2 rounds`.
 pub fn things(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A byte count as people read it; powers of 1000.
+/// Formats a byte count with decimal units (kB, MB, GB or TB).
 pub fn bytes(count: u64) -> String {
     let mut value = count as f64;
     for unit in ["B", "kB", "MB", "GB"] {
@@ -65,7 +65,7 @@ pub fn bytes(count: u64) -> String {
     format!("{value:.1} TB")
 }
 
-/// A time that has passed, in its largest unit.
+/// Formats an elapsed time, such as `5 min ago`.
 pub fn ago(milliseconds: u64) -> String {
     let seconds = milliseconds as f64 / 1000.0;
     for (unit, length) in [("d", 86_400.0), ("h", 3600.0), ("min", 60.0)] {
@@ -76,7 +76,7 @@ pub fn ago(milliseconds: u64) -> String {
     format!("{seconds:.1} s ago")
 }
 
-/// Seconds since 1970 as date and time (UTC).
+/// Formats a Unix timestamp in seconds as a UTC date and time.
 pub fn instant(seconds: u64) -> String {
     let at = i64::try_from(seconds).ok().and_then(|s| time::OffsetDateTime::from_unix_timestamp(s).ok());
     at.map_or_else(
@@ -91,12 +91,12 @@ pub fn instant(seconds: u64) -> String {
     )
 }
 
-/// A share as a percentage.
+/// Formats a fraction as a percentage.
 pub fn percent(share: f64) -> String {
     format!("{:.2} %", share * 100.0)
 }
 
-/// A value that may be absent.
+/// Formats a value with `show`, or returns a dash if it is `None`.
 pub fn or_dash<T>(value: Option<T>, show: impl Fn(T) -> String) -> String {
     value.map_or_else(|| "–".to_owned(), show)
 }

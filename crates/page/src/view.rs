@@ -1,4 +1,5 @@
-//! Data that pages, JSON and metrics show: plain values, collected by whoever serves them.
+//! Plain data types that the HTML pages, JSON and metrics are rendered from. The serving process fills them
+//! in.
 
 use crate::{History, history::Totals, plot::Point, process::Usage};
 use identity::Identity;
@@ -11,46 +12,46 @@ use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// A coordinator.
+/// Status of a coordinator.
 #[derive(Debug, Clone, Default)]
 pub struct Site {
-    /// Version of the program.
+    /// Version of the binary.
     pub version: String,
-    /// Whether the coordinator can do its work right now.
+    /// Whether the coordinator is ready to serve.
     pub serving: bool,
-    /// Reasons why it cannot, or why it waits.
+    /// Reasons why the coordinator is not serving or is waiting.
     pub trouble: Vec<String>,
-    /// Workers.
+    /// Worker counts.
     pub fleet: Census,
-    /// Runs that it knows.
+    /// Number of runs.
     pub runs: usize,
-    /// Bytes free where it keeps runs and models; `None`: not known.
+    /// Free bytes on the disk that stores runs and models, if known.
     pub free_bytes: Option<u64>,
 }
 
-/// Facts about a coordinator that only its metrics tell.
+/// Operational data of a coordinator that appears only in its Prometheus metrics.
 #[derive(Debug, Clone, Default)]
 pub struct Operation {
     /// Certificates of the authority, the coordinator and workers.
     pub certificates: Vec<Certificate>,
-    /// Time at which each worker was last seen, in milliseconds since 1970; 0: not known.
+    /// Time at which each worker was last seen, in milliseconds since the Unix epoch. Zero means unknown.
     pub seen_ms: BTreeMap<String, u64>,
-    /// Writes that the disk did not take, since the coordinator started.
+    /// Number of failed disk writes since the coordinator started.
     pub store_errors: u64,
-    /// Enrolments that were refused, since the coordinator started.
+    /// Number of refused enrolments since the coordinator started.
     pub enrolments_refused: u64,
-    /// Resources of the process.
+    /// Resource use of the process.
     pub usage: Usage,
 }
 
-/// A certificate and its end.
+/// Subject and expiry time of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Role of the holder; `authority` for the one that issues the others.
+    /// Role of the subject, or `authority` for the certificate authority.
     pub role: &'static str,
-    /// Name of the holder.
+    /// Name of the subject.
     pub name: String,
-    /// End of the certificate, in seconds since 1970.
+    /// Expiry time, in seconds since the Unix epoch.
     pub ends_s: u64,
 }
 
@@ -60,28 +61,28 @@ impl From<Identity> for Certificate {
     }
 }
 
-/// A worker as its own metrics tell of it. Counts begin when the process starts.
+/// Data for a worker's own Prometheus metrics. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Default)]
 pub struct Worker {
-    /// Version of the program.
+    /// Version of the binary.
     pub version: String,
-    /// Whether its session is up.
+    /// Whether the worker has a session with the coordinator.
     pub connected: bool,
-    /// Sessions that it has had.
+    /// Number of sessions opened.
     pub sessions: u64,
-    /// Jobs that it has begun, by kind.
+    /// Number of jobs started, by kind.
     pub jobs: Vec<(&'static str, u64)>,
-    /// Orders that it has declined.
+    /// Number of assignments declined.
     pub declined: u64,
-    /// Queries that runs which are not private have asked of each provider, in thousands.
+    /// Queries sent to each provider, in thousands. Private runs are excluded.
     pub queries: Vec<(String, u64)>,
-    /// Certificate, if it has one.
+    /// The worker's certificate, if it has one.
     pub certificate: Option<Certificate>,
-    /// Resources of the process.
+    /// Resource use of the process.
     pub usage: Usage,
 }
 
-/// Workers by state.
+/// Numbers of workers by state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Census {
     /// Workers seen since the coordinator started, or in quarantine.
@@ -92,69 +93,71 @@ pub struct Census {
     pub quarantined: usize,
 }
 
-/// A part of a list.
+/// One page of a paginated list.
 #[derive(Debug, Clone, Default)]
 pub struct ListPage<T> {
-    /// Elements of the part.
+    /// Items on this page.
     pub items: Vec<T>,
-    /// Number of the part, from 1.
+    /// One-based page number.
     pub page: usize,
-    /// How many parts there are, at least 1.
+    /// Total number of pages, at least 1.
     pub pages: usize,
 }
 
 impl<T> ListPage<T> {
-    /// Part `page` (from 1; the nearest there is) of `all`, `size` at a time.
+    /// Returns the one-based page `page` of `all`, with `size` items per page. An out-of-range page number is
+    /// clamped.
     pub fn of(all: Vec<T>, page: usize, size: usize) -> Self {
         let pages = all.len().div_ceil(size).max(1);
         let page = page.clamp(1, pages);
         Self { items: all.into_iter().skip((page - 1) * size).take(size).collect(), page, pages }
     }
 
-    /// Gives the same part of another list.
+    /// Returns a page with the same numbering and different items.
     pub fn with<U>(&self, items: Vec<U>) -> ListPage<U> {
         ListPage { items, page: self.page, pages: self.pages }
     }
 }
 
-/// A run.
+/// Status and metrics of a run.
 #[derive(Debug, Clone, Default)]
 pub struct Run {
-    /// Summary in one line.
+    /// Identity, state and progress of the run.
     pub summary: RunSummary,
-    /// The newest line of metrics.
+    /// The latest metrics record.
     pub last: Option<Metrics>,
-    /// The curve.
+    /// Downsampled metrics for plotting.
     pub points: Vec<Point>,
-    /// Sums over all lines.
+    /// Totals over all rounds.
     pub totals: Totals,
-    /// The present round.
+    /// Cohort of the current round.
     pub cohort: Cohort,
     /// Updates that were rejected since the coordinator started, by reason.
     pub rejections: BTreeMap<String, u64>,
-    /// Promise of a private run, and its cost so far.
+    /// Privacy guarantee and budget spent, for a private run.
     pub privacy: Option<Privacy>,
-    /// Events in its log.
+    /// Number of events in the run's log.
     pub events: u64,
-    /// Seconds of its newest commit.
+    /// Duration of the latest commit, in seconds.
     pub commit_seconds: Option<f64>,
-    /// Transfers that broke off, unless that would tell who takes part.
+    /// Counts of interrupted transfers. `None` if they would reveal which workers take part.
     pub broken: Option<BrokenTransfers>,
-    /// Rounds that were committed without a change since the coordinator started, in a run with secure aggregation.
+    /// Number of void rounds, which left the model unchanged, since the coordinator started. `None` without
+    /// secure aggregation.
     pub void_rounds: Option<u64>,
 }
 
-/// Transfers that ended before all bytes were there, since the coordinator started.
+/// Counts of interrupted transfers since the coordinator started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BrokenTransfers {
-    /// Downloads of models.
+    /// Interrupted model downloads.
     pub down: u64,
-    /// Uploads of updates.
+    /// Interrupted update uploads.
     pub up: u64,
 }
 
 impl Run {
-    /// Takes over the curve, the sums and the newest line of its metrics.
+    /// Copies the curve, totals and latest record from `history`.
     pub fn remember(&mut self, history: &History) {
         self.points = history.points().to_vec();
         self.totals = history.totals();
@@ -162,90 +165,91 @@ impl Run {
     }
 }
 
-/// Workers of the present round.
+/// The workers in the current round.
 #[derive(Debug, Clone, Default)]
 pub struct Cohort {
-    /// Whether the cohort is a secret of a private run.
+    /// Whether the cohort is hidden for privacy.
     pub hidden: bool,
-    /// The round, from 0, if one is open.
+    /// Zero-based number of the open round, if any.
     pub round: Option<u64>,
-    /// Time at which it was opened, in milliseconds since 1970.
+    /// Time at which the round opened, in milliseconds since the Unix epoch.
     pub opened_ms: Option<u64>,
-    /// Time of its first deadline, in milliseconds since 1970: a round that is open later lacks updates.
+    /// The round's first deadline, in milliseconds since the Unix epoch. A round that is still open
+    /// afterwards has too few updates.
     pub deadline_ms: Option<u64>,
     /// Number of members by state.
     pub states: BTreeMap<String, usize>,
-    /// Some members.
+    /// The members to display, which may be a subset of the cohort.
     pub members: Vec<CohortMember>,
 }
 
 impl Cohort {
-    /// Number of members.
+    /// Returns the number of members.
     pub fn size(&self) -> usize {
         self.states.values().sum()
     }
 }
 
-/// The promise of a private run, and what was spent: of everything that was released from its data set.
+/// Privacy guarantee of a run, and the budget spent by all releases from its data set.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Privacy {
-    /// Data set whose ledger counts.
+    /// Name of the data set whose ledger is charged.
     pub dataset: String,
     /// Unit of privacy.
     pub unit: Unit,
-    /// Change to the data that must not be noticed.
+    /// Adjacency relation that defines neighbouring data sets.
     pub adjacency: Adjacency,
-    /// How noise is added, as in a run file.
+    /// Noise mechanism, as named in the run file.
     pub mechanism: String,
-    /// Participants of a round, as in a run file.
+    /// Sampling scheme, as written in the run file.
     pub sampling: Value,
-    /// Standard deviation of the noise over the sensitivity.
+    /// Standard deviation of the noise divided by the sensitivity.
     pub noise_multiplier: f64,
-    /// δ.
+    /// The δ at which ε is reported.
     pub delta: f64,
-    /// ε that was spent, as the run counts it; absent: it is not finite.
+    /// The ε spent according to the run's accountant, or `None` if it is not finite.
     pub epsilon: Option<f64>,
-    /// Accountant that counted.
+    /// Name of the privacy accountant.
     pub accountant: String,
-    /// ε that must not be exceeded.
+    /// Maximum allowed ε, if any.
     pub budget: Option<f64>,
-    /// Releases in the ledger, since its last reset.
+    /// Number of releases in the ledger since its last reset.
     pub releases: u64,
-    /// Number of times that an operator let it count anew.
+    /// Number of times that an operator has reset the ledger.
     pub resets: u64,
 }
 
-/// One line of a log.
+/// One entry in a run's event log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Line {
     /// Sequence number.
     pub sequence: u64,
-    /// Milliseconds since 1970.
+    /// Time of the event, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The event in words.
+    /// Human-readable description of the event.
     pub text: String,
     /// The event as JSON.
     pub body: Value,
 }
 
-/// A run with its log.
+/// Data for a run's detail page.
 #[derive(Debug, Clone, Default)]
 pub struct Detail {
-    /// The run.
+    /// Status and metrics of the run.
     pub run: Run,
-    /// Run file.
+    /// The run specification as JSON.
     pub spec: Value,
-    /// The newest lines of metrics, in order.
+    /// The latest metrics records, oldest first.
     pub metrics: Vec<Metrics>,
-    /// Part of its events, in order.
+    /// A range of the run's events, oldest first.
     pub events: Vec<Line>,
 }
 
-/// Workers, and how many of each kind there are.
+/// Data for the worker list page.
 #[derive(Debug, Clone, Default)]
 pub struct Workers {
     /// Numbers of all workers, by state.
     pub census: Census,
-    /// Some of the workers.
+    /// The current page of workers.
     pub part: ListPage<WorkerSummary>,
 }

@@ -1,5 +1,5 @@
-//! A pass of the engine over held-out examples, for [`algorithms::evaluation`]. Nothing depends on the number
-//! of threads: batches are summed in their order.
+//! Evaluates a model on held-out examples for [`algorithms::evaluation`]. Batch results are summed in order,
+//! so they do not depend on the number of threads.
 
 pub use algorithms::evaluation::{
     Assessment, ByClass, Calibration, Confusion, Sample, Spread, auc, bins_for, expected_accuracies,
@@ -11,10 +11,10 @@ use algorithms::evaluation::assess_logits;
 use data::{DataInfo, Dataset};
 use engine::{EngineError, Model};
 
-/// Examples in a forward pass; memory depends on it, results do not.
+/// Evaluation batch size. It affects memory use but not results.
 const BATCH: usize = 256;
 
-/// Classes of a data set; the alphabet for text, none where a number is predicted.
+/// Returns the number of classes: the vocabulary size for text, and 0 for regression.
 pub fn classes(info: &DataInfo) -> usize {
     match info {
         DataInfo::Images { classes, .. } | DataInfo::Features { classes, .. } => *classes,
@@ -23,11 +23,13 @@ pub fn classes(info: &DataInfo) -> usize {
     }
 }
 
-/// Runs a model over a data set once, on so many threads. `top`: most likely classes whose calibration is
-/// looked at. [`training::measure`] judges models that predict a number.
+/// Evaluates a classifier on a data set, using up to `threads` threads.
+///
+/// Calibration is measured for the `top` most likely classes. For regression models, use
+/// [`training::measure`].
 ///
 /// # Errors
-/// If the model does not suit the data.
+/// Fails if the model does not match the data.
 pub fn assess(
     model: &Model,
     w: &[f32],

@@ -1,8 +1,10 @@
-//! `starling simulate`: federated training in one process, thousands of clients on a virtual clock, without faults.
+//! The simulator behind `starling simulate`. It trains with thousands of clients in one process, on a virtual
+//! clock.
 //!
-//! [`training`] has the coordinator's machine, its store and its closing of a round, and the worker's local rounds;
-//! [`peers`] does without a coordinator. [`evaluation`] says how good a model is, [`unlearning`] what one still knows of
-//! a client. What goes wrong in a real federation is for the fault schedules of the crate `starling-tests`.
+//! [`training`] simulates federated runs with the real coordinator's state machine, store and commit code,
+//! and the real worker's local training. [`peers`] simulates decentralised runs. [`evaluation`] measures
+//! model quality, and [`unlearning`] measures what a model retains about a client. Crashes and network faults
+//! are covered by the fault schedules in `starling-tests` instead.
 
 pub mod evaluation;
 pub mod parallel;

@@ -1,5 +1,4 @@
-//! Works through many items on a few threads; results in the items' order, so that nothing that is
-//! made of them depends on the threads.
+//! An order-preserving parallel map, whose results do not depend on the number of threads.
 
 use std::{
     collections::BTreeMap,
@@ -10,10 +9,11 @@ use std::{
     thread,
 };
 
-/// `work(0)`, …, `work(count − 1)` on at most `threads` threads (0 counts as 1).
+/// Computes `work(0)` to `work(count - 1)` on at most `threads` threads, and returns the results in order.
+/// Zero threads means one.
 ///
 /// # Panics
-/// If `work` does.
+/// Panics if `work` panics.
 pub fn in_order<T: Send>(threads: usize, count: usize, work: impl Fn(usize) -> T + Sync) -> Vec<T> {
     if threads <= 1 || count <= 1 {
         return (0..count).map(work).collect();

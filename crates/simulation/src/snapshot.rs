@@ -1,4 +1,4 @@
-//! A simulation that stands still, in one file, with a digest that tells damage.
+//! Single-file simulation checkpoints, with a digest that detects corruption.
 
 use crate::training::SimulationError;
 use serde::{Serialize, de::DeserializeOwned};
@@ -11,10 +11,10 @@ use std::{
 
 const MAGIC: &[u8; 16] = b"starling-sim-1\r\n";
 const DIGEST_BYTES: usize = 32;
-/// A file takes at most a so manieth part of the time between two of them.
+/// The interval between checkpoints is at least this multiple of the time needed to write one.
 const RARELY: u32 = 20;
 
-/// Replaces the file.
+/// Writes a checkpoint, replacing the file atomically.
 pub(crate) fn write<T: Serialize>(file: &Path, state: &T) -> Result<(), SimulationError> {
     let failed = |error: &dyn std::fmt::Display| SimulationError::file(file, error);
     let bytes = postcard::to_extend(state, MAGIC.to_vec()).map_err(|error| failed(&error))?;
@@ -26,7 +26,8 @@ pub(crate) fn write<T: Serialize>(file: &Path, state: &T) -> Result<(), Simulati
     written.map_err(|error| failed(&error))
 }
 
-/// Reads the file; `None` if there is none. Nobody else writes into its folder.
+/// Reads a checkpoint, or returns `None` if there is none. Also deletes partial files, so no other process
+/// may be writing to the folder.
 pub(crate) fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, SimulationError> {
     let failed = |why: &dyn std::fmt::Display| {
         SimulationError::file(file, format!("{why}; remove the folder that it lies in to begin anew"))
@@ -47,7 +48,7 @@ pub(crate) fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, Simula
     postcard::from_bytes(body).map(Some).map_err(|error| failed(&error))
 }
 
-/// When the next file is due.
+/// Decides when the next checkpoint is due.
 #[derive(Debug)]
 pub(crate) struct Pace {
     least: Duration,
@@ -56,7 +57,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// At least so far apart; zero: always.
+    /// Creates a schedule with a minimum interval of `least`. With zero, a checkpoint is always due.
     pub(crate) fn new(least: Duration) -> Self {
         Self { least, last: Instant::now(), cost: Duration::ZERO }
     }
@@ -65,7 +66,7 @@ impl Pace {
         self.least.is_zero() || self.last.elapsed() >= self.least.max(self.cost * RARELY)
     }
 
-    /// Does what is due.
+    /// Runs `write` and records how long it took.
     pub(crate) fn pay<T>(&mut self, write: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         let done = write();

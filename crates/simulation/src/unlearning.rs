@@ -1,7 +1,8 @@
-//! Measures how much a model knows of a client, and what published methods of "unlearning" leave of it.
+//! Measures how much a model retains about a client, before and after published unlearning methods.
 //!
-//! Only training again without the client takes it out. Steps uphill on its data, and the same steps projected across
-//! the others' inputs ([`algorithms::subspace`]), are here to be compared with that on somebody's own task.
+//! Only retraining without the client fully removes its influence. Gradient ascent and projected gradient
+//! ascent ([`algorithms::subspace`]) are provided so that users can compare them with retraining on their own
+//! task.
 
 use crate::training::{Shares, SimulationError};
 use algorithms::{
@@ -12,34 +13,34 @@ use data::{Dataset, Inputs, epoch_order};
 use engine::{EngineError, Model};
 use serde::Serialize;
 
-/// Examples of a pass; results do not depend on it.
+/// Evaluation batch size. Results do not depend on it.
 const BATCH: usize = 256;
-/// Records of each kind that the test for membership looks at.
+/// Maximum number of member records, and of non-member records, in the membership inference test.
 const RECORDS: usize = 2_000;
-/// Examples of each other client whose inputs a projection spares.
+/// Number of examples per remaining client used to estimate the protected subspace.
 const OBSERVED: usize = 100;
 
-/// A model and the client that is to leave it.
+/// A trained model and the client to unlearn.
 #[derive(Debug, Clone, Copy)]
 pub struct Leaving<'a> {
     /// The network.
     pub model: &'a Model,
     /// Weights of the model, which the client has helped to train.
     pub w: &'a [f32],
-    /// Everybody's data.
+    /// The data shards of all clients.
     pub shares: &'a Shares,
-    /// Number of the client, from 0.
+    /// Zero-based index of the client to unlearn.
     pub client: usize,
 }
 
-/// Knowledge of a model: shares of right predictions, and how surely a record's loss tells that it was trained on.
+/// Accuracies and membership inference score of a model.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Knowledge {
-    /// On data that nobody trained on.
+    /// Accuracy on held-out data.
     pub held_out: Option<f64>,
-    /// On the other clients' training data.
+    /// Accuracy on the other clients' training data.
     pub others: Option<f64>,
-    /// On the client's training data.
+    /// Accuracy on the unlearned client's training data.
     pub client: Option<f64>,
     /// Probability that a record of the client has a smaller loss than a held-out one.
     pub membership: Option<f64>,
@@ -49,10 +50,10 @@ fn failed(error: &EngineError) -> SimulationError {
     SimulationError::Failed(error.to_string())
 }
 
-/// The layers whose inputs a projection spares.
+/// Returns the layers whose input subspaces the projection protects.
 ///
 /// # Errors
-/// If the model has other ones than fully connected ones, or too wide ones.
+/// Fails if a layer is not fully connected or is too wide.
 pub fn spared_layers(model: &Model) -> Result<Vec<Layer>, SimulationError> {
     let Some(layers) = layers_of(&model.named_shapes()) else {
         let text = "the subspace method is there for models of fully connected layers, `linear` and `mlp`; choose \
@@ -70,19 +71,20 @@ pub fn spared_layers(model: &Model) -> Result<Vec<Layer>, SimulationError> {
 }
 
 impl Leaving<'_> {
-    /// The weights after steps uphill on the client's data, in batches of so many examples.
+    /// Returns the weights after gradient ascent on the client's data, with batch size `batch`.
     ///
     /// # Errors
-    /// If the model does not suit the data.
+    /// Fails if the model does not match the data.
     pub fn uphill(&self, climb: Climb, batch: usize, seed: u64) -> Result<Vec<f32>, SimulationError> {
         let change = self.change(climb, batch, seed)?;
         Ok(self.moved(&change))
     }
 
-    /// The weights after the part of such steps that lies across the others' inputs, but for a share of their energy.
+    /// Returns the weights after gradient ascent, projected orthogonally to the other clients' input
+    /// subspace. `energy` is the fraction of the input energy that this subspace covers.
     ///
     /// # Errors
-    /// If the model has other layers than fully connected ones, or too wide ones.
+    /// Fails if a layer is not fully connected or is too wide.
     pub fn projected(
         &self,
         climb: Climb,
@@ -132,10 +134,10 @@ impl Leaving<'_> {
         self.w.iter().zip(change).map(|(w, change)| (f64::from(*w) + change) as f32).collect()
     }
 
-    /// Measures what the network knows with these weights.
+    /// Measures the accuracies and membership inference score of the weights `w`.
     ///
     /// # Errors
-    /// If the model does not suit the data.
+    /// Fails if the model does not match the data.
     pub fn knowledge(&self, w: &[f32], held_out: &Dataset) -> Result<Knowledge, SimulationError> {
         let own = self.shares.of(self.client);
         let mut others = Hits::default();
@@ -163,7 +165,7 @@ impl Leaving<'_> {
         Ok(total)
     }
 
-    /// Scores of single records, higher for smaller losses, and whether they are the client's.
+    /// Returns the negated loss of sampled records, each paired with `is_own`.
     fn losses(&self, w: &[f32], data: &Dataset, is_own: bool) -> Result<Vec<(f64, bool)>, SimulationError> {
         let one = |record: usize| {
             let found = self.model.evaluate(w, &data.batch(&[record], None));
@@ -173,13 +175,13 @@ impl Leaving<'_> {
     }
 }
 
-/// Up to `most` of `count` records, evenly spaced: data may be sorted by class.
+/// Selects up to `most` of `count` indices. They are evenly spaced, because the data may be sorted by class.
 fn spread(count: usize, most: usize) -> impl Iterator<Item = usize> {
     let chosen = count.min(most);
     (0..chosen).map(move |at| at * count / chosen)
 }
 
-/// Right predictions, and all.
+/// Counts of correct and total predictions.
 #[derive(Default)]
 struct Hits {
     correct: u64,

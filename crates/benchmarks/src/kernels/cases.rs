@@ -1,4 +1,4 @@
-//! The passes over a model's vectors that are measured: each calls the function that runs call, on fixed numbers.
+//! The vector kernels under measurement. Each case calls the production function on fixed inputs.
 
 use algorithms::{
     Scalar, Vector, axpy,
@@ -13,36 +13,36 @@ use engine::{
 use std::{convert::Infallible, sync::Arc};
 use training::Cores;
 
-/// Factor of the vector that is added to another.
+/// Scale factor in the `Combine` case.
 const WEIGHT: f32 = 0.3;
-/// Quanta of a unit in fixed-point sums.
+/// Number of fixed-point steps per unit.
 const QUANTA: f64 = 1_234_567.25;
-/// Most bytes that a case holds for each scalar, with the vectors of a copy.
+/// Upper bound on the bytes that a case needs per parameter, including the buffers of the baseline copy.
 pub(super) const MEMORY_BYTES: u64 = 8 * 4;
 
 /// A kernel with fixed arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Case {
-    /// A multiple of one vector, added to another.
+    /// Adds a multiple of one vector to another (axpy).
     Combine,
-    /// A norm.
+    /// Computes the L2 norm.
     Square,
     /// Addition to fixed-point sums.
     Encode,
     /// A local step of plain SGD.
     Descend,
-    /// A local step whose gradient is clipped.
+    /// A local step with gradient clipping.
     Clip,
-    /// A local step with momentum, shift and prox.
+    /// A local step with momentum, gradient correction and a proximal term.
     Corrected,
     /// A local step of Adam.
     Adam,
 }
 
 impl Case {
-    /// Local steps, which a GPU has too.
+    /// Optimiser steps, which run on both CPU and GPU.
     pub(super) const STEPS: [Self; 4] = [Self::Descend, Self::Clip, Self::Corrected, Self::Adam];
-    /// Passes of servers and of mixing, which run on a CPU alone.
+    /// Aggregation and mixing kernels, which run only on the CPU.
     pub(super) const OTHERS: [Self; 3] = [Self::Combine, Self::Square, Self::Encode];
 
     /// Returns the name of the kernel in reports.
@@ -58,7 +58,7 @@ impl Case {
         }
     }
 
-    /// Bytes that must be read and written for each scalar.
+    /// Returns the number of bytes that the kernel must read and write per parameter.
     pub fn bytes(self) -> f64 {
         match self {
             Self::Square => 4.0,
@@ -69,7 +69,7 @@ impl Case {
         }
     }
 
-    /// Result of one call in f64.
+    /// Computes the reference result of one call in `f64`.
     pub(super) fn exact(self, length: usize) -> Vec<f64> {
         let [first, second] = [0, 1].map(|stream| numbers::<f64>(length, stream));
         match self {
@@ -80,7 +80,7 @@ impl Case {
         }
     }
 
-    /// The case in the memory of a CPU, after one call.
+    /// Allocates the case on the CPU and calls the kernel once.
     pub(super) fn on_cpu(self, length: usize) -> CpuKernel {
         let x = || numbers(length, 1);
         let mut kernel = match self {
@@ -93,7 +93,7 @@ impl Case {
         kernel
     }
 
-    /// One of [`Self::STEPS`] in the memory of a GPU, after one call.
+    /// Allocates a case from [`Self::STEPS`] on the GPU and calls the kernel once.
     pub(super) fn on_gpu(self, device: &Device, length: usize) -> Result<Descent, EngineError> {
         let (plan, size) = self.plan(length);
         let descent = Descent::new(device, &numbers(length, 0), &numbers(length, 1), &plan, &size)?;
@@ -129,13 +129,13 @@ impl Case {
             }
             _ => LocalPlan::default(),
         };
-        // The norm of the gradient is near the root of a third of its length.
+        // The gradient norm is about `sqrt(length / 3)`, so this threshold always clips.
         let clip = (self == Self::Clip).then(|| S::of((length as f64).sqrt() / 4.0));
         (plan, StepSize { lr: S::of(0.125), weight_decay: S::of(0.015_625), clip, compat: false })
     }
 }
 
-/// The vectors of a case on a CPU.
+/// The buffers of a kernel that runs on the CPU.
 #[derive(Debug)]
 pub(super) enum CpuKernel {
     Combine { to: Vec<f32>, x: Vec<f32> },
@@ -145,20 +145,20 @@ pub(super) enum CpuKernel {
 }
 
 impl CpuKernel {
-    /// Calls the kernel; a step divides itself among the cores.
+    /// Calls the kernel once. Optimiser steps split their work across `cores`.
     pub(super) fn call(&mut self, cores: Cores) {
         match self {
             Self::Combine { to, x } => axpy(to, WEIGHT, x),
             Self::Square { found, x } => *found = norm(x),
             Self::Encode { sums, x } => fold_into(sums, x, QUANTA),
-            // What the last step has left serves as the gradient.
+            // Reuse the buffer contents from the previous step as the gradient.
             Self::Step(steps) => {
                 let Ok(()) = steps.step_on(&cores, |_, _| Ok::<_, Infallible>(()));
             }
         }
     }
 
-    /// Result of the calls so far.
+    /// Returns the output of the calls so far.
     pub(super) fn result(&self) -> Vec<f64> {
         match self {
             Self::Combine { to, .. } => widened(to),
@@ -173,7 +173,7 @@ pub(super) fn widened(values: &[f32]) -> Vec<f64> {
     values.iter().copied().map(f64::from).collect()
 }
 
-/// Random numbers within ±1 that f32 holds exactly.
+/// Generates pseudorandom values in [-1, 1) that `f32` represents exactly.
 pub(super) fn numbers<S: Scalar>(length: usize, stream: u64) -> Vec<S> {
     let number = |at: usize| S::of((seed::mix(stream << 40 | at as u64) >> 40) as f64 / 8_388_608.0 - 1.0);
     (0..length).map(number).collect()

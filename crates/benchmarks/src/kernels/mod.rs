@@ -1,5 +1,7 @@
-//! How near the passes over a model's vectors come to what memory allows: each against a plain copy on the same device,
-//! in turns, after each was checked against arithmetic in f64.
+//! Compares the speed of the vector kernels with the memory bandwidth limit.
+//!
+//! Each kernel is checked against `f64` arithmetic, and is timed alternately with a plain copy on the same
+//! device.
 
 mod cases;
 pub mod noise;
@@ -14,23 +16,23 @@ use rayon::{ThreadPool, prelude::*};
 use std::{fmt::Display, hint::black_box, str::FromStr, time::Instant};
 use training::Cores;
 
-/// Scalars of the vectors that kernels are checked on: no multiple of four.
+/// Vector length for the accuracy check. It is deliberately not a multiple of four.
 const CHECKED: usize = 1_000_005;
-/// Largest error of a kernel: a few roundings of f32, or one quantum of a fixed-point sum.
+/// Largest accepted kernel error: a few `f32` roundings, or one step of a fixed-point sum.
 pub const BOUND: f64 = 1e-6;
-/// Calls on a GPU between two looks at the clock: launches and waits are far shorter than the work of so many.
+/// Number of GPU calls per timing, chosen so that launch and synchronisation overhead is negligible.
 const GPU_CALLS: u32 = 10;
 
 /// Size and device of the kernel benchmark.
 #[derive(Debug, Clone)]
 pub struct KernelOptions {
-    /// Scalars of a vector.
+    /// Number of elements per vector.
     pub parameters: Size,
-    /// cpu, cuda or cuda:N.
+    /// Device to measure: `cpu`, `cuda` or `cuda:N`.
     pub device: DeviceChoice,
-    /// Threads of the CPU.
+    /// Number of CPU threads.
     pub threads: u16,
-    /// Times that each is measured.
+    /// Number of timed repetitions per kernel.
     pub repeats: u16,
 }
 
@@ -63,7 +65,7 @@ impl FromStr for DeviceChoice {
     }
 }
 
-/// Figures of one kernel.
+/// Accuracy and timing of one kernel.
 #[derive(Debug)]
 pub struct KernelFigures {
     /// The kernel.
@@ -120,7 +122,7 @@ pub fn measure(options: &KernelOptions) -> Result<KernelReport, BenchmarkError> 
 }
 
 fn failed(error: impl Display) -> BenchmarkError {
-    let hint = "see `starling worker devices` for what this machine has";
+    let hint = "see `starling worker devices` for the available devices";
     BenchmarkError::new(FailureKind::Failed, format!("{error}; {hint}"))
 }
 
@@ -160,14 +162,16 @@ fn on_gpu(options: &KernelOptions, device: &Device, case: Case) -> Result<Kernel
     Ok(KernelFigures { case, error: difference(&found, &case.exact(CHECKED)), from_cpu, kernel, copy })
 }
 
-/// Largest difference, relative to numbers above 1; infinite if a number is missing or none.
+/// Returns the largest element-wise difference, which is relative for values above 1. Returns infinity if the
+/// lengths differ or a value is NaN.
 fn difference(found: &[f64], due: &[f64]) -> f64 {
     let each = found.iter().zip(due).map(|(found, due)| (found - due).abs() / due.abs().max(1.0));
     let least = if found.len() == due.len() { 0.0 } else { f64::INFINITY };
     each.fold(least, |most, one| if one.is_nan() { f64::INFINITY } else { most.max(one) })
 }
 
-/// Medians of what one call of a kernel and one of a copy take; each function makes so many `calls`.
+/// Times `kernel` and `copy` alternately, and returns the median time per call of each. Each closure makes
+/// `calls` calls.
 fn in_turns(
     repeats: u16,
     calls: u32,
@@ -191,7 +195,7 @@ fn in_turns(
         copies.push(timed(&mut copy)?);
         kernels.push(timed(&mut kernel)?);
     }
-    // The first turn gets the pages.
+    // Discard the first repetition, which includes page faults.
     Ok((Took::median(&kernels[1..]), Took::median(&copies[1..])))
 }
 
@@ -200,7 +204,7 @@ fn in_turns(
 pub struct Took {
     /// Elapsed seconds.
     pub wall: f64,
-    /// Seconds of all threads of this process.
+    /// CPU seconds, summed over all threads of this process.
     pub processor: f64,
 }
 
@@ -211,7 +215,7 @@ impl Took {
     }
 }
 
-/// Processor seconds so far.
+/// Returns the CPU time that this process has used, in seconds.
 fn processor() -> f64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
@@ -223,7 +227,10 @@ pub fn verdict(all: &[KernelFigures]) -> Result<(), BenchmarkError> {
         .iter()
         .filter(|found| found.error.max(found.from_cpu) > BOUND)
         .map(|KernelFigures { case, error, from_cpu, .. }| {
-            format!("{}: error {error:e}, from the CPU's {from_cpu:e}, at most {BOUND:e}", case.name())
+            format!(
+                "{}: error {error:e}, difference from the CPU result {from_cpu:e}, limit {BOUND:e}",
+                case.name()
+            )
         })
         .collect();
     if bad.is_empty() { Ok(()) } else { Err(BenchmarkError::new(FailureKind::Failed, bad.join("; "))) }

@@ -1,4 +1,5 @@
-//! Exact Gaussian noise on sums, which a private run draws on the CPU also where it trains on a GPU.
+//! Measures exact Gaussian noise sampling. Private runs sample this noise on the CPU even when they train on
+//! a GPU.
 
 use super::{KernelOptions, median, thread_pool};
 use crate::{BenchmarkError, OnResult};
@@ -7,7 +8,7 @@ use rayon::prelude::*;
 use std::{num::NonZeroU64, time::Instant};
 
 const TWO: NonZeroU64 = NonZeroU64::MIN.saturating_add(1);
-/// Laws, and binary logarithms of variances.
+/// Distributions to measure, each with the base-2 logarithm of its variance.
 const LAWS: [(Kind, u32); 4] =
     [(Kind::Discrete, 4), (Kind::Discrete, 20), (Kind::Rounded, 20), (Kind::Discrete, 40)];
 
@@ -29,7 +30,7 @@ pub struct NoiseFigures {
 /// Times each distribution. Fails if the samples depend on the number of threads.
 pub fn measure(options: &KernelOptions, on_result: OnResult<'_, NoiseFigures>) -> Result<(), BenchmarkError> {
     let pool = thread_pool(options)?;
-    // A key that everybody knows: these numbers protect nobody.
+    // A fixed key is safe here, because this noise protects no data.
     let key = Key::new([1; 32]).release(1);
     let parameters = options.parameters.get();
     let mut sums = vec![0; parameters as usize];
@@ -58,7 +59,7 @@ fn add(sampler: &Sampler, key: &ReleaseKey, sums: &mut [i64]) {
     all.into_par_iter().for_each(|(shard, sum)| key.noise_shard(sampler, 0, shard, sum, 1));
 }
 
-/// Tells whether three shards and a bit get the integers that one thread draws.
+/// Returns true if parallel and sequential sampling give the same values for slightly more than three shards.
 fn is_that_of_one_thread(sampler: &Sampler, key: &ReleaseKey) -> bool {
     let mut alone = vec![0; 3 * SHARD + 77];
     let mut together = alone.clone();

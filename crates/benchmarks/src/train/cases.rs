@@ -1,4 +1,4 @@
-//! Cases that are measured: a model, its data's shape, and one batch.
+//! The training benchmark cases. Each consists of a model, a data shape and one batch.
 
 use crate::BenchmarkError;
 use algorithms::seed;
@@ -6,10 +6,10 @@ use data::{Batch, DataInfo, Inputs};
 use proto::spec::{ModelSpec, Stem};
 use serde::{Deserialize, Serialize};
 
-/// The short names, in the order of the table.
+/// Short model names, in table order.
 pub const NAMES: [&str; 7] = ["mlp", "lenet", "cnn-28", "cnn-32", "char-lstm", "char-gpt", "resnet18-gn"];
 
-/// One row of the table; the JSON form is what the measured processes are started with.
+/// Settings for one table row. The measured subprocesses receive them as JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Case {
     pub(super) name: String,
@@ -19,11 +19,11 @@ pub(super) struct Case {
     pub(super) threads: u16,
     pub(super) device: String,
     pub(super) precision: String,
-    /// PyTorch replays the step as a CUDA graph.
+    /// Whether PyTorch replays the step as a CUDA graph.
     pub(super) graph: bool,
 }
 
-/// The case of a short name, with batch 50 and one thread.
+/// Returns the case for a short model name, with batch size 50 and one thread.
 pub(super) fn find(name: &str) -> Result<Case, BenchmarkError> {
     let digits = DataInfo::Images { channels: 1, height: 28, width: 28, classes: 10 };
     let colours = DataInfo::Images { channels: 3, height: 32, width: 32, classes: 10 };
@@ -54,7 +54,7 @@ pub(super) fn find(name: &str) -> Result<Case, BenchmarkError> {
 }
 
 impl Case {
-    /// A batch of noise; equal cases, equal batches.
+    /// Generates a pseudorandom batch that depends only on the case.
     pub(super) fn batch(&self) -> Batch {
         let size = usize::from(self.batch);
         let draw =
@@ -66,7 +66,7 @@ impl Case {
                 (dense(channels * height * width), classes, 1)
             }
             DataInfo::Features { dimension, classes } => (dense(dimension), classes, 1),
-            // The bits of small whole numbers are numbers, too.
+            // Regression labels are `f32` bit patterns, and small integers are valid patterns.
             DataInfo::Quantity { dimension } => (dense(dimension), 2, 1),
             DataInfo::Text { vocabulary, sequence } => {
                 (Inputs::Tokens(index(size * sequence, 2, vocabulary)), vocabulary, sequence)

@@ -1,4 +1,5 @@
-//! Steps on a GPU: in blocks, since a GPU is asked ahead, beside PyTorch's.
+//! Compares GPU training steps with PyTorch. Steps are timed in blocks, because GPU work is queued
+//! asynchronously.
 
 use super::{
     BLOCKS, TrainOptions,
@@ -9,7 +10,8 @@ use crate::{BenchmarkError, OnResult};
 use page::table;
 use serde_json::{Value, json};
 
-/// Models × batch sizes × precisions on a GPU; with PyTorch step by step and as a CUDA graph.
+/// Measures every combination of model, batch size, precision and client count on a GPU. PyTorch is measured
+/// both in eager mode and as a CUDA graph.
 pub fn measure(
     options: &TrainOptions,
     on_result: OnResult<'_, Value>,
@@ -38,12 +40,12 @@ pub fn measure(
     Ok(rows)
 }
 
-/// One line of a GPU's result.
+/// One row of the GPU results.
 #[derive(Debug)]
 pub struct GpuRow {
     case: Case,
     ours: Measured,
-    /// Step by step, and as a graph.
+    /// PyTorch timings in eager mode and as a CUDA graph.
     torch: Option<[Measured; 2]>,
 }
 
@@ -77,9 +79,10 @@ impl GpuRow {
     }
 }
 
-/// Steps for so many seconds in a few blocks, which are timed as a whole: a GPU is asked ahead.
+/// Runs steps for about `seconds` seconds. Each block of steps is timed as a whole, because GPU work is
+/// queued asynchronously.
 fn block(peer: &mut Peer, seconds: f64) -> Result<Measured, BenchmarkError> {
-    // Captures, chooses kernels, warms.
+    // Warm up, which includes graph capture and kernel selection.
     peer.steps(20)?;
     let one = peer.steps(50)?.median();
     let steps = ((seconds * 1e3 / one / BLOCKS as f64).round() as usize).clamp(20, 5_000);

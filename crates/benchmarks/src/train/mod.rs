@@ -1,8 +1,8 @@
-//! How long a training step takes, what it needs, and how that compares with PyTorch.
+//! Measures the time and memory of a training step, and compares them with PyTorch.
 //!
-//! Each row of the table has a process of its own, and PyTorch another one; they take turns in short
-//! blocks, so that both see the same machine. A busy machine shows in the wall time first: the
-//! processor time of a step says what was computed.
+//! For each table row, the engine and PyTorch run in separate processes. They alternate in short blocks, so
+//! both see the same machine load. Load mainly affects wall time, so CPU time is the better measure of the
+//! work done.
 
 mod cases;
 pub mod gpu;
@@ -33,17 +33,17 @@ pub struct TrainOptions {
     pub clients: Vec<u16>,
     /// Where the step runs: cpu, cuda or cuda:N.
     pub device: Choice,
-    /// On a GPU, what products are computed in.
+    /// Precisions of matrix multiplication on a GPU.
     pub precision: Vec<Precision>,
-    /// Seconds of steps for each row, at least three steps.
+    /// Measurement time per row, in seconds. At least three steps are run.
     pub seconds: f64,
-    /// Measures PyTorch in turns with the engine and prints the ratio.
+    /// Also measures PyTorch, alternating with the engine, and reports the ratio.
     pub against_torch: bool,
-    /// The Python that has PyTorch.
+    /// Path to a Python interpreter with PyTorch installed.
     pub python: PathBuf,
 }
 
-/// One line of the result.
+/// One row of the CPU results.
 #[derive(Debug)]
 pub struct Row {
     case: Case,
@@ -87,7 +87,7 @@ impl Row {
     fn measure(case: Case, seconds: f64, python: Option<&Python>) -> Result<Self, BenchmarkError> {
         let mut ours = Peer::engine(&case)?;
         let mut torch = python.map(|python| Peer::torch(&case, python)).transpose()?;
-        // The first steps warm caches and allocators, and say how many fit a block.
+        // The first steps warm up caches and allocators, and estimate how many steps fit in a block.
         let first = ours.steps(2)?.median();
         torch.as_mut().map(|torch| torch.steps(2)).transpose()?;
         let mut mine = Measured::default();
@@ -104,7 +104,7 @@ impl Row {
         Ok(Self { case, parameters, ours: mine, torch })
     }
 
-    /// Engine to PyTorch: of the median wall times and of the processor times.
+    /// Returns the ratios of engine time to PyTorch time, for median wall time and for CPU time.
     fn ratios(&self) -> Option<(f64, f64)> {
         let (_, torch) = self.torch.as_ref()?;
         Some((self.ours.median() / torch.median(), self.ours.processor() / torch.processor()))
@@ -132,7 +132,7 @@ impl Row {
     }
 }
 
-/// Turns that engine and PyTorch take.
+/// Number of timed blocks. The engine and PyTorch alternate.
 const BLOCKS: usize = 5;
 
 /// Formats the rows as a table.

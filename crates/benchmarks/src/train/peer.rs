@@ -1,4 +1,4 @@
-//! A process that trains when asked: this program itself, or Python with PyTorch.
+//! Controls a subprocess that runs training steps on request: either this binary or Python with PyTorch.
 
 use super::cases::Case;
 use crate::{BenchmarkError, FailureKind};
@@ -14,14 +14,14 @@ use tempfile::TempDir;
 const STEP: &str = include_str!("../../../../deploy/pytorch/step.py");
 const MODELS: &str = include_str!("../../../../deploy/pytorch/models.py");
 
-/// Python, and the scripts where it finds them.
+/// A Python interpreter and a temporary folder with the benchmark scripts.
 pub(super) struct Python {
     program: PathBuf,
     scripts: TempDir,
 }
 
 impl Python {
-    /// Checks that PyTorch is there, before minutes of measuring.
+    /// Checks that PyTorch can be imported, so that the benchmark fails early, and writes the scripts.
     pub(super) fn new(program: &Path) -> Result<Self, BenchmarkError> {
         let found = Command::new(program).args(["-c", "import torch"]).output().map_err(|error| {
             BenchmarkError::new(FailureKind::NotFound, format!("cannot start {}: {error}", program.display()))
@@ -44,7 +44,7 @@ impl Python {
     }
 }
 
-/// A running process; it ends when its input is closed.
+/// A running training subprocess. It exits when its standard input is closed.
 pub(super) struct Peer {
     name: &'static str,
     child: Child,
@@ -54,10 +54,11 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Starts this program on `case`.
+    /// Starts this binary as a subprocess for `case`.
     pub(super) fn engine(case: &Case) -> Result<Self, BenchmarkError> {
-        let program = std::env::current_exe()
-            .map_err(|error| BenchmarkError::internal(format!("which program this is: {error}")))?;
+        let program = std::env::current_exe().map_err(|error| {
+            BenchmarkError::internal(format!("cannot find the path of this binary: {error}"))
+        })?;
         let mut command = Command::new(program);
         command.args(["bench", "train", "--serve"]);
         Self::start("the engine", command, case)
@@ -66,7 +67,7 @@ impl Peer {
     /// Starts PyTorch on `case`.
     pub(super) fn torch(case: &Case, python: &Python) -> Result<Self, BenchmarkError> {
         let mut command = Command::new(&python.program);
-        // The number of threads is set before the library starts any.
+        // The thread count must be set before PyTorch starts its threads.
         command.env("OMP_NUM_THREADS", case.threads.to_string()).arg(python.scripts.path().join("step.py"));
         Self::start("PyTorch", command, case)
     }
@@ -83,7 +84,8 @@ impl Peer {
         Ok(peer)
     }
 
-    /// Moves the process to another case; PyTorch only, whose start takes seconds.
+    /// Switches the subprocess to another case. Only PyTorch supports this, because it takes seconds to
+    /// start.
     pub(super) fn switch(&mut self, case: &Case) -> Result<(), BenchmarkError> {
         let text = serde_json::to_string(case).expect("a case is plain data");
         writeln!(self.input, "{text}").map_err(|error| self.lost(&error.to_string()))?;
@@ -91,17 +93,17 @@ impl Peer {
         Ok(())
     }
 
-    /// Version that the process says it is.
+    /// Returns the version that the subprocess reported.
     pub(super) fn version(&self) -> &str {
         self.hello["version"].as_str().unwrap_or("unknown")
     }
 
-    /// Scalars of its model, if it says.
+    /// Returns the number of model parameters that the subprocess reported, or 0.
     pub(super) fn parameters(&self) -> u64 {
         self.hello["parameters"].as_u64().unwrap_or(0)
     }
 
-    /// Does `steps` steps.
+    /// Runs `steps` training steps and returns their timings.
     pub(super) fn steps(&mut self, steps: usize) -> Result<Measured, BenchmarkError> {
         writeln!(self.input, "{steps}").map_err(|error| self.lost(&error.to_string()))?;
         let measured: Measured =
@@ -109,37 +111,37 @@ impl Peer {
         if measured.loss.is_finite() && measured.wall_ms.len() == steps {
             Ok(measured)
         } else {
-            Err(self.lost("its steps did not train"))
+            Err(self.lost("it reported a non-finite loss or the wrong number of steps"))
         }
     }
 
     fn answer(&mut self) -> Result<Value, BenchmarkError> {
         let mut line = String::new();
         match self.output.read_line(&mut line) {
-            Ok(0) => Err(self.lost("it ended; its message stands above")),
+            Ok(0) => Err(self.lost("the process exited; see its output above")),
             Ok(_) => serde_json::from_str(&line).map_err(|error| self.lost(&error.to_string())),
             Err(error) => Err(self.lost(&error.to_string())),
         }
     }
 
     fn lost(&self, why: &str) -> BenchmarkError {
-        BenchmarkError::new(FailureKind::Failed, format!("{} was lost: {why}", self.name))
+        BenchmarkError::new(FailureKind::Failed, format!("{} failed: {why}", self.name))
     }
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        // Already gone is what is wanted.
+        // Ignore errors, because the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Measurements of a number of steps.
+/// Timings of a sequence of steps.
 #[derive(Debug, Default, Clone, Deserialize)]
 pub(super) struct Measured {
     wall_ms: Vec<f64>,
-    /// All steps and threads together.
+    /// CPU time in milliseconds, summed over all steps and threads.
     processor_ms: f64,
     loss: f64,
     memory_bytes: u64,
@@ -157,14 +159,14 @@ impl Measured {
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
     }
 
-    /// Wall time of a step.
+    /// Returns the median wall time per step, in milliseconds.
     pub(super) fn median(&self) -> f64 {
         let mut sorted = self.wall_ms.clone();
         sorted.sort_by(f64::total_cmp);
         sorted.get(sorted.len() / 2).copied().unwrap_or(f64::NAN)
     }
 
-    /// Mean processor time of a step.
+    /// Returns the mean CPU time per step, in milliseconds.
     pub(super) fn processor(&self) -> f64 {
         self.processor_ms / self.wall_ms.len() as f64
     }

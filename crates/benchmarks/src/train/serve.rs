@@ -1,7 +1,7 @@
-//! The measured process: does as many steps as it is asked for and says how long they took.
+//! The subprocess side of the training benchmark, which runs steps on request and reports their timings.
 //!
-//! The same protocol as `deploy/pytorch/step.py`: a line that introduces itself, then for each line
-//! with a number one line of JSON, until the input ends.
+//! The protocol is the same as in `deploy/pytorch/step.py`. The process first writes a line that describes
+//! itself. It then answers each step count on standard input with one line of JSON, until the input ends.
 
 use super::cases::Case;
 use crate::{BenchmarkError, OnResult, process};
@@ -17,7 +17,7 @@ use engine::{
 use serde_json::{Value, json};
 use std::{io::BufRead, ops::ControlFlow, sync::Arc, thread, time::Instant};
 
-/// Serves steps of the case in `text`.
+/// Runs the protocol for the JSON-encoded case in `text`.
 pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
     let case: Case =
         serde_json::from_str(text).map_err(|error| BenchmarkError::usage(format!("--serve: {error}")))?;
@@ -64,8 +64,8 @@ pub fn serve(text: &str, reply: OnResult<'_, Value>) -> Result<(), BenchmarkErro
     Ok(())
 }
 
-/// Blocks of steps on a GPU, by `threads` clients side by side, each with weights up and down once a block;
-/// each step is said to take its share.
+/// Runs blocks of GPU steps with `threads` concurrent clients. Each client uploads and downloads its weights
+/// once per block. The block's time is divided equally among its steps.
 fn serve_gpu(case: &Case, model: &Model, reply: OnResult<'_, Value>) -> Result<(), BenchmarkError> {
     let batch = usize::from(case.batch);
     let clients = usize::from(case.threads);
@@ -91,7 +91,7 @@ fn serve_gpu(case: &Case, model: &Model, reply: OnResult<'_, Value>) -> Result<(
             let run = model.run_on_device(&job, &mut |_| ControlFlow::Continue(()));
             let run = run.ok_or_else(|| BenchmarkError::internal("the model is not on a GPU"))?;
             run.map_err(BenchmarkError::internal)?
-                .ok_or_else(|| BenchmarkError::internal("nobody cancels here"))
+                .ok_or_else(|| BenchmarkError::internal("training was cancelled unexpectedly"))
         };
         let runs = thread::scope(|scope| {
             let started = weights.iter().zip(all).map(|(w, batches)| scope.spawn(|| run(w, batches)));
@@ -116,7 +116,7 @@ fn number(line: std::io::Result<String>) -> Result<usize, BenchmarkError> {
     line.trim().parse().map_err(|_| BenchmarkError::usage(format!("`{line}`: expected a number of steps")))
 }
 
-/// Processor time of all threads so far.
+/// Returns the CPU time that this process has used on all threads, in milliseconds.
 fn processor_ms() -> f64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as f64 * 1e3 + time.tv_nsec as f64 / 1e6

@@ -1,4 +1,4 @@
-//! Attacks what the coordinator does to a sum: noise on each round, or correlated over the rounds.
+//! Audit targets for central noise, which is either independent in each round or correlated across rounds.
 
 use super::{AuditOptions, CANARY, InjectedFault, LENGTH, Target};
 use crate::ExperimentError;
@@ -11,7 +11,7 @@ use privacy::{
 use rand_chacha::rand_core::Rng;
 use std::num::NonZeroU64;
 
-/// Contributions on the grid, in quanta: of everyone but the canary, and of the canary.
+/// Quantised contributions of the canary and of all other clients.
 struct Sums {
     grid: Grid,
     bystanders: Vec<i64>,
@@ -46,13 +46,13 @@ fn count(number: u64) -> NonZeroU64 {
     NonZeroU64::new(number).unwrap_or(NonZeroU64::MIN)
 }
 
-/// The noise that is drawn, with the bound that is claimed: what is not clipped is in the sums.
+/// Returns the noise multiplier that is actually applied. The `NoClip` fault is injected in `Sums` instead.
 fn noise(options: &AuditOptions) -> Result<privacy::NoiseMultiplier, ExperimentError> {
     let half = if options.mutation == InjectedFault::HalfNoise { 0.5 } else { 1.0 };
     privacy::NoiseMultiplier::new(half * options.noise_multiplier.get()).map_err(ExperimentError::usage)
 }
 
-/// Independent noise on each round.
+/// Audit target that adds independent noise in each round.
 pub(super) struct Rounds {
     options: AuditOptions,
     sums: Sums,
@@ -103,17 +103,17 @@ impl Target for Rounds {
     }
 }
 
-/// Noise that is correlated by the square root of the prefix sums. The canary takes part in the first round
-/// and in the one half a run later.
+/// Audit target whose noise is correlated by the square-root factorisation of the prefix-sum matrix. The
+/// canary takes part in the first round and again halfway through the run.
 pub(super) struct Correlated {
     options: AuditOptions,
     sums: Sums,
     noise: CorrelatedNoise,
     strategy: Strategy,
     participation: Participation,
-    /// The coefficients of the factor.
+    /// Coefficients of the Toeplitz factor.
     factor: Vec<f64>,
-    /// Values that the canary adds to the factor's product.
+    /// The canary's participation pattern multiplied by the factor.
     pattern: Vec<f64>,
 }
 
@@ -166,7 +166,7 @@ impl Target for Correlated {
             }
             self.noise.advance(&key, (0, 0), &mut state, &mut sum).map_err(ExperimentError::internal)?;
             seen.push(sum[0] as f64 * unit);
-            // The factor makes independent noise of it again.
+            // Multiplying by the factor decorrelates the noise.
             let whitened: f64 = seen.iter().rev().zip(&self.factor).map(|(x, c)| c * x).sum();
             score += weight * whitened;
         }

@@ -1,6 +1,8 @@
-//! `starling privacy audit`: tells two neighbouring data sets apart by the releases of the real mechanism,
-//! clip, sum and exact noise, and says which ε that proves. One file for what the coordinator does to a sum,
-//! one for what workers do, one for a whole training run.
+//! Empirical privacy audits for `starling privacy audit`.
+//!
+//! An audit tries to distinguish two neighbouring data sets from the outputs of the real mechanism (clipping,
+//! summation and exact noise). Its success rate gives a lower bound on ε. Submodules cover central noise,
+//! noise added by workers, and a complete training run.
 
 mod central;
 mod one_run;
@@ -15,9 +17,9 @@ use privacy::{
 };
 use serde_json::{Value, json};
 
-/// Elements of a contribution; the canary has one of them, the others are bystanders.
+/// Number of elements in a contribution. The canary uses only the first.
 const LENGTH: usize = 4;
-/// Norm of the canary before it is clipped, over the bound.
+/// Norm of the canary before clipping, as a multiple of the clipping norm.
 const CANARY: f32 = 3.0;
 
 /// Mechanism under audit and strength of the attack.
@@ -25,27 +27,28 @@ const CANARY: f32 = 3.0;
 pub struct AuditOptions {
     /// Mechanism to attack.
     pub mechanism: AuditedMechanism,
-    /// Standard deviation of the noise over the norm of one contribution.
+    /// Standard deviation of the noise divided by the clipping norm.
     pub noise_multiplier: NoiseMultiplier,
-    /// Probability of each unit to take part in a round (`central`), of each record in a step (`dp-sgd`).
+    /// Probability that a client is sampled for a round (`central`), or a record for a step (`dp-sgd`).
     pub sampling_rate: Probability,
-    /// Rounds of a run.
+    /// Number of rounds per run.
     pub rounds: u32,
-    /// δ of the claim.
+    /// The δ at which ε is claimed.
     pub delta: f64,
-    /// An ε that someone claims, instead of the accountants'.
+    /// An ε to test instead of the value from the privacy accountant.
     pub claimed: Option<f64>,
-    /// Runs with and runs without the canary.
+    /// Number of runs with the canary. The same number is run without it.
     pub trials: u32,
     /// Attacks one training run with many canaries instead of many runs with one.
     pub one_run: bool,
     /// Number of canaries in a one-run audit.
     pub canaries: u32,
-    /// How many of them are guessed, those of which the attacker is surest; a fifth by default.
+    /// Number of canaries whose membership the attacker guesses, most confident first. Defaults to a fifth of
+    /// the canaries.
     pub guesses: Option<u32>,
-    /// Probability that the bound holds.
+    /// Confidence level of the lower bound.
     pub confidence: Probability,
-    /// Breaks the mechanism on purpose, to see the audit catch it.
+    /// Fault to inject into the mechanism, to check that the audit detects it.
     pub mutation: InjectedFault,
     /// Seed of the simulation.
     pub seed: u64,
@@ -54,26 +57,27 @@ pub struct AuditOptions {
 /// Privacy mechanism that an audit attacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuditedMechanism {
-    /// Noise of the coordinator on each round's sum (DP-FedAvg).
+    /// The coordinator adds noise to each round's sum (DP-FedAvg).
     Central,
-    /// Noise of the coordinator that is correlated over the rounds (DP-FTRL, square root).
+    /// The coordinator adds noise that is correlated across rounds (DP-FTRL with the square-root
+    /// factorisation).
     DpFtrl,
-    /// Noise of a worker on each step (DP-SGD).
+    /// A worker adds noise in each step (DP-SGD).
     DpSgd,
-    /// Noise of a worker on its upload.
+    /// A worker adds noise to its upload (local DP).
     Local,
-    /// Shares of discrete Gaussian noise, added up.
+    /// Each worker adds a share of discrete Gaussian noise.
     DiscreteGaussianShares,
-    /// Shares of Skellam noise, added up.
+    /// Each worker adds a share of Skellam noise.
     SkellamShares,
 }
 
 /// Fault that is injected into the mechanism, to test the audit itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedFault {
-    /// The mechanism as it is.
+    /// No fault is injected.
     None,
-    /// Noise of half the standard deviation.
+    /// The standard deviation of the noise is halved.
     HalfNoise,
     /// The canary is not clipped.
     NoClip,
@@ -81,21 +85,22 @@ pub enum InjectedFault {
 
 /// A mechanism under attack.
 trait Target: Send {
-    /// Cost that its runs claim.
+    /// Returns the privacy ledger that the mechanism claims for one run.
     fn ledger(&self) -> Result<Ledger, ExperimentError>;
 
-    /// The attacker's score of one run, whose number no other run has.
+    /// Simulates one run and returns the attacker's score. `number` must be unique for each run.
     fn score(&mut self, canary: bool, number: u64) -> Result<f64, ExperimentError>;
 }
 
 impl AuditOptions {
-    /// Bound on a contribution and noise multiplier as they are, where 1 and the multiplier are claimed.
+    /// Returns the clipping norm and noise multiplier after fault injection. The claimed values are 1 and
+    /// `noise_multiplier`.
     fn actual(&self) -> Result<(f64, NoiseMultiplier), ExperimentError> {
         let claimed = self.noise_multiplier.get();
         let (norm, noise) = match self.mutation {
             InjectedFault::None => (1.0, claimed),
             InjectedFault::HalfNoise => (1.0, 0.5 * claimed),
-            // Longer than the canary, with the noise that it had.
+            // Raise the clipping norm to the canary's norm, and keep the absolute noise unchanged.
             InjectedFault::NoClip => (f64::from(CANARY), claimed / f64::from(CANARY)),
         };
         Ok((norm, NoiseMultiplier::new(noise).map_err(ExperimentError::usage)?))
@@ -105,7 +110,7 @@ impl AuditOptions {
         let sampled = self.sampling_rate.get() < 1.0;
         if sampled && !matches!(self.mechanism, AuditedMechanism::Central | AuditedMechanism::DpSgd) {
             return Err(ExperimentError::usage(
-                "`--sampling-rate`: only `central` and `dp-sgd` draw who takes part",
+                "`--sampling-rate`: only `central` and `dp-sgd` support sampling",
             ));
         }
         Ok(match self.mechanism {
@@ -120,12 +125,13 @@ impl AuditOptions {
         })
     }
 
-    /// Canaries that are guessed: an even number, chosen before anything is seen.
+    /// Returns the number of guesses, rounded down to an even number. It is fixed before the attack observes
+    /// anything.
     fn guesses(&self) -> u32 {
         self.guesses.unwrap_or(self.canaries / 5) & !1
     }
 
-    /// A key of one release alone.
+    /// Derives a distinct noise key from the seed and `number`.
     fn key(&self, number: u64) -> Key {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&self.seed.to_le_bytes());
@@ -165,12 +171,12 @@ pub fn run(options: &AuditOptions, on_trial: &(dyn Fn() + Sync)) -> Result<Audit
     let mut scores = |canary: bool| -> Result<Vec<f64>, ExperimentError> {
         let score = |trial: u64| {
             on_trial();
-            // A sure sign is as good as a very likely one.
+            // Clamp infinite scores: certainty ranks the same as very high likelihood.
             Ok(target.score(canary, trial << 1 | u64::from(canary))?.clamp(-1e300, 1e300))
         };
         (0..u64::from(options.trials)).map(score).collect()
     };
-    // On one thread of its own: to hand a few numbers to another costs more than to work on them.
+    // Use a single thread, because the vectors are too short to benefit from parallelism.
     let alone = rayon::ThreadPoolBuilder::new().num_threads(1).build().map_err(ExperimentError::internal)?;
     let (with, without) = alone.install(|| Ok::<_, ExperimentError>((scores(true)?, scores(false)?)))?;
     let found =
@@ -184,7 +190,7 @@ pub fn run(options: &AuditOptions, on_trial: &(dyn Fn() + Sync)) -> Result<Audit
 fn guessed(options: &AuditOptions) -> Result<AuditReport, ExperimentError> {
     let found = one_run::attack(options)?;
     let claim = claim(options, &found.ledger)?;
-    // Each of two bounds may fail half as often.
+    // Split the failure probability between the ε and μ bounds (union bound).
     let bounds = if claim.mu.is_some() { 2.0 } else { 1.0 };
     let sure = Probability::new(1.0 - (1.0 - options.confidence.get()) / bounds)
         .map_err(ExperimentError::internal)?;
@@ -201,7 +207,7 @@ fn guessed(options: &AuditOptions) -> Result<AuditReport, ExperimentError> {
 pub struct Claim {
     /// Claimed ε.
     pub epsilon: f64,
-    /// Absent where the mechanism has no μ, or where `--claimed` gives an ε.
+    /// Claimed Gaussian DP parameter μ. `None` if the mechanism has no μ, or if `--claimed` is given.
     pub mu: Option<privacy::Mu>,
 }
 
@@ -210,17 +216,17 @@ pub struct Claim {
 pub struct LowerBounds {
     /// Lower bound on ε.
     pub epsilon: f64,
-    /// Bound on μ; without a meaning where no μ is claimed.
+    /// Lower bound on μ. Only meaningful if a μ is claimed.
     pub mu: f64,
 }
 
-/// The claim of `--claimed`, or that of the accountants.
+/// Returns the claim from `--claimed`, or else from the privacy accountant.
 fn claim(options: &AuditOptions, ledger: &Ledger) -> Result<Claim, ExperimentError> {
     match options.claimed {
         Some(epsilon) if epsilon.is_finite() && epsilon >= 0.0 => Ok(Claim { epsilon, mu: None }),
-        Some(claimed) => {
-            Err(ExperimentError::usage(format!("`--claimed` is {claimed}, expected a finite number from 0")))
-        }
+        Some(claimed) => Err(ExperimentError::usage(format!(
+            "`--claimed` is {claimed}, expected a finite number of at least 0"
+        ))),
         None => {
             let epsilon = report::epsilon(ledger, options.delta, 1).epsilon;
             Ok(Claim { epsilon, mu: gaussian::mu(ledger, 1) })

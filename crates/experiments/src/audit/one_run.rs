@@ -1,13 +1,14 @@
-//! One training run, attacked once (Steinke, Nasr and Jagielski 2023): many canaries are each put in or left
-//! out by the throw of a coin, the run goes its way, and the attacker guesses from the model that comes out of
-//! it which were in.
+//! Privacy auditing with one training run (Steinke, Nasr and Jagielski 2023).
 //!
-//! The run is a whole one: the simulator's machine, clients that train, the clipping, noise and ledger that
-//! real runs use. A canary is a client with one record (or, under DP-SGD, a record) that is about a feature
-//! which nobody else has, so that what it does to the model can be told from all else but the noise.
+//! Each of many canaries is included with probability 1/2. The attacker guesses from the final model which
+//! canaries were included.
 //!
-//! ε is bounded as they do. Against a μ that bound loses a factor in which a broken mechanism can hide, so
-//! Gaussian ledgers are held to their μ too, by the recursion of Mahloujifar, Melis and Chaudhuri (2024).
+//! The audit uses the simulator, with real training and the same clipping, noise and ledger as production
+//! runs. A canary is a client with one record, or a single record under DP-SGD. Each canary has a unique
+//! feature, so only the noise hides its effect on the model.
+//!
+//! The bound on ε follows the paper. For Gaussian mechanisms that bound is loose enough to miss a fault, so μ
+//! is checked too, with the recursion of Mahloujifar, Melis and Chaudhuri (2024).
 
 use super::{AuditOptions, AuditedMechanism, CANARY};
 use crate::ExperimentError;
@@ -20,22 +21,22 @@ use rand_chacha::rand_core::Rng;
 use simulation::training::{Notice, Setup, Stop, run};
 use std::{num::NonZeroU64, path::Path, time::Duration};
 
-/// Clients or records that are no canaries, and features that are theirs.
+/// Number of ordinary (non-canary) clients or records. Each has its own feature.
 const HONEST: usize = 16;
-/// Classes of the toy data.
+/// Number of classes in the synthetic data.
 const CLASSES: usize = 2;
-/// The number of the key that throws the coins.
+/// Index of the random key that decides which canaries are included.
 const COINS: u64 = 1 << 32;
 
-/// Guesses of an attack on one run.
+/// Result of attacking one run.
 pub(super) struct Found {
     pub(super) included: usize,
     pub(super) guesses: Guesses,
-    /// Cost that the run claims.
+    /// Privacy ledger that the run claims.
     pub(super) ledger: Ledger,
 }
 
-/// Canaries that are in, and everybody's labels.
+/// Canary membership, and the labels of the canaries and ordinary records.
 struct Canaries {
     included: Vec<bool>,
     labels: Vec<u32>,
@@ -58,10 +59,10 @@ impl Canaries {
         HONEST + self.included.len()
     }
 
-    /// One record of each who is there, in an order that tells nothing: that of their numbers.
+    /// Builds a data set with the ordinary records and the included canaries, in index order.
     fn data(&self) -> Dataset {
-        // With the other classes' share of one half in a logistic regression's gradient, and its bias: as long
-        // as a canary should be.
+        // Choose the feature value so that the gradient has norm `CANARY`. This accounts for the initial
+        // class probability of 1/2 and for the bias term.
         let canary = (2.0 * CANARY * CANARY - 1.0).sqrt();
         let there = self.included.iter().enumerate().filter(|(_, included)| **included);
         let canaries = there.map(|(at, _)| (HONEST + at, canary, self.labels[at]));
@@ -78,8 +79,8 @@ impl Canaries {
         Dataset::of_features(self.dimension(), CLASSES, values, labels, owners)
     }
 
-    /// How far the model has gone the way of each canary: it lowers the weights of its feature for the wrong
-    /// class and raises those for its own.
+    /// Scores how far training moved the model towards each canary. A canary raises its feature's weight for
+    /// its own class and lowers it for the other class.
     fn scores(&self, weights: impl Fn(usize, usize) -> f64) -> Vec<f64> {
         let score = |(at, label): (usize, &u32)| {
             let own = *label as usize;
@@ -90,7 +91,7 @@ impl Canaries {
     }
 }
 
-/// Trains, attacks, and reads the ledger.
+/// Trains a model, guesses canary membership and reads the privacy ledger.
 pub(super) fn attack(options: &AuditOptions) -> Result<Found, ExperimentError> {
     let canaries = Canaries::throw(options, &options.key(COINS).release(0));
     let train = canaries.data();
@@ -113,14 +114,14 @@ pub(super) fn attack(options: &AuditOptions) -> Result<Found, ExperimentError> {
     let ledger = if options.mutation == super::InjectedFault::None {
         paid(folder.path())?
     } else {
-        // A program that is broken so would write down what it was asked for.
+        // A faulty implementation would record the requested noise, not the noise it applied.
         asked(options, &claimed, model.parameters())?
     };
     let included = canaries.included.iter().filter(|included| **included).count();
     Ok(Found { included, guesses, ledger })
 }
 
-/// The run, with this norm and noise.
+/// Builds the run specification for the given clipping norm and noise multiplier.
 fn spec(options: &AuditOptions, norm: f64, noise: f64, units: usize) -> Result<RunSpec, ExperimentError> {
     let rounds = options.rounds;
     let rate = options.sampling_rate.get();
@@ -151,7 +152,7 @@ fn spec(options: &AuditOptions, norm: f64, noise: f64, units: usize) -> Result<R
         ),
         AuditedMechanism::Local => {
             return Err(ExperimentError::usage(
-                "`--one-run` attacks the model, which the noise of all uploads hides; `local` promises more, for \
+                "`--one-run` attacks the model, which contains the noise of all uploads, but `local` protects \
                  each upload: audit it without `--one-run`",
             ));
         }
@@ -166,7 +167,7 @@ fn spec(options: &AuditOptions, norm: f64, noise: f64, units: usize) -> Result<R
     RunSpec::from_toml(&text).map_err(ExperimentError::usage)
 }
 
-/// Runs it to its end; the model that comes out.
+/// Runs the simulation to completion and returns the serialised model.
 fn train_on(
     spec: RunSpec,
     train: Dataset,
@@ -184,7 +185,7 @@ fn train_on(
         placement: Placement::default(),
         checkpoint: Duration::from_hours(1),
         memory: 1 << 30,
-        // The noise follows from the seed, as all of an audit does.
+        // Derive the noise from the seed, so that the whole audit is reproducible.
         reproducible_noise: true,
         stop: Stop::default(),
         own: None,
@@ -194,7 +195,7 @@ fn train_on(
     Ok(run(&setup, &mut watch).map_err(ExperimentError::internal)?.model)
 }
 
-/// Start of a tensor in the flat vector.
+/// Returns the offset of a tensor in the flat parameter vector.
 fn offset(model: &Model, name: &str) -> Result<usize, ExperimentError> {
     let mut at = 0;
     for (tensor, length) in model.named_lengths() {
@@ -206,18 +207,19 @@ fn offset(model: &Model, name: &str) -> Result<usize, ExperimentError> {
     Err(ExperimentError::internal(format!("the model has no tensor `{name}`")))
 }
 
-/// The ledger that the run has written.
+/// Reads the privacy ledger that the run wrote.
 fn paid(folder: &Path) -> Result<Ledger, ExperimentError> {
     let text = std::fs::read_to_string(folder.join("ledger.jsonl")).map_err(ExperimentError::internal)?;
     Ok(Journal::parse(&text).map_err(ExperimentError::internal)?.ledger().clone())
 }
 
-/// Cost of a run, by its run file.
+/// Computes the privacy ledger that `spec` implies, without running it.
 fn asked(options: &AuditOptions, spec: &RunSpec, length: usize) -> Result<Ledger, ExperimentError> {
     let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
     let aggregator =
         PrivateAggregator::of(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
-    let aggregator = aggregator.ok_or_else(|| ExperimentError::internal("the run promises nothing"))?;
+    let aggregator =
+        aggregator.ok_or_else(|| ExperimentError::internal("the run has no privacy guarantee"))?;
     let mut ledger = Ledger::new(aggregator.spec().unit(), aggregator.spec().adjacency());
     let rounds = NonZeroU64::new(u64::from(options.rounds)).unwrap_or(NonZeroU64::MIN);
     let each =

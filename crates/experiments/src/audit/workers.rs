@@ -1,4 +1,5 @@
-//! Attacks what workers do, by the trainer's own code: noise on steps, on uploads, and in shares of them.
+//! Audit targets for noise that workers add: DP-SGD, local DP and distributed noise shares. They call the
+//! production training code.
 
 use super::{AuditOptions, CANARY, LENGTH, Target};
 use crate::ExperimentError;
@@ -14,7 +15,7 @@ use proto::spec::RunSpec;
 use std::{num::NonZeroU64, sync::Arc};
 use training::{LocalNoise, NoisySteps, PrivacyPlan};
 
-/// A run with this section; `norm` and `noise` are those that are applied or those that are claimed.
+/// Builds a run specification from the TOML in `rest`, with the given clipping norm and noise multiplier.
 fn spec(options: &AuditOptions, rest: &str, norm: f64, noise: f64) -> Result<RunSpec, ExperimentError> {
     let text = format!(
         "name='audit'\nrounds={}\n{rest}\nclip_norm={norm:e}\nnoise_multiplier={noise:e}\ndelta={:e}\n",
@@ -26,10 +27,10 @@ fn spec(options: &AuditOptions, rest: &str, norm: f64, noise: f64) -> Result<Run
 fn plan(spec: &RunSpec, length: usize) -> Result<Arc<PrivacyPlan>, ExperimentError> {
     let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
     let plan = PrivacyPlan::of(spec, algorithm.as_ref(), length).map_err(ExperimentError::usage)?;
-    plan.map(Arc::new).ok_or_else(|| ExperimentError::internal("the run promises nothing"))
+    plan.map(Arc::new).ok_or_else(|| ExperimentError::internal("the run has no privacy guarantee"))
 }
 
-/// A ledger of as many of these as there are rounds.
+/// Builds a ledger that records `event` once per round.
 fn paid(
     options: &AuditOptions,
     unit: Unit,
@@ -43,7 +44,7 @@ fn paid(
     Ok(ledger)
 }
 
-/// Local privacy: the canary uploads one thing or its opposite.
+/// Audit target for local DP. The two neighbouring inputs are a vector and its negation.
 pub(super) struct Uploads {
     options: AuditOptions,
     claimed: Arc<PrivacyPlan>,
@@ -87,20 +88,21 @@ impl Target for Uploads {
     }
 }
 
-/// DP-SGD on two records, or without the first of them, at fixed weights.
+/// Audit target for DP-SGD at fixed weights. The data set has one ordinary record, plus the canary if it is
+/// included.
 pub(super) struct Steps {
     options: AuditOptions,
     claimed: Arc<PrivacyPlan>,
     actual: Arc<PrivacyPlan>,
     model: Model,
     weights: Vec<f32>,
-    /// Records with the canary, and without.
+    /// The data sets with and without the canary.
     data: [Dataset; 2],
     /// Unit vector along the canary's gradient.
     direction: Vec<f32>,
-    /// The norm that is claimed to bound a gradient.
+    /// The claimed clipping norm.
     norm: f64,
-    /// Length that the other record adds along `direction`, in norms.
+    /// Projection of the ordinary record's gradient onto `direction`, in units of the clipping norm.
     other: f64,
 }
 
@@ -116,7 +118,7 @@ impl Steps {
         let whole = model
             .clipped_gradient(&weights, &batch(0), 1e9, &mut gradient)
             .map_err(ExperimentError::internal)?;
-        // The canary must be longer than the bound.
+        // Choose the clipping norm so that the canary's gradient exceeds it.
         let norm = whole.norms[0] / f64::from(CANARY);
         let direction: Vec<f32> = gradient.iter().map(|x| (f64::from(*x) / whole.norms[0]) as f32).collect();
         model
@@ -139,7 +141,8 @@ impl Steps {
         Ok(Self { options: options.clone(), claimed, actual, model, weights, data, direction, norm, other })
     }
 
-    /// ln of the density of what is seen if the canary is there, over that if not: who is drawn is not known.
+    /// Returns the log-likelihood ratio of observing `x` with and without the canary, marginalised over which
+    /// records were sampled.
     fn evidence(&self, x: f64) -> f64 {
         let q = self.options.sampling_rate.get();
         let z = self.options.noise_multiplier.get();
@@ -181,10 +184,10 @@ impl Target for Steps {
     }
 }
 
-/// Clients whose shares are added up.
+/// Number of clients that contribute noise shares.
 const CLIENTS: usize = 4;
 
-/// Shares of noise of four clients, one of which has the canary or nothing.
+/// Audit target for distributed noise. One of four clients sends either the canary or zeros.
 pub(super) struct Shared {
     options: AuditOptions,
     claimed: PrivateAggregator,
@@ -206,7 +209,7 @@ impl Shared {
             let algorithm = spec.make_algorithm().map_err(ExperimentError::internal)?;
             let aggregator =
                 PrivateAggregator::of(spec, algorithm.as_ref(), LENGTH).map_err(ExperimentError::usage)?;
-            aggregator.ok_or_else(|| ExperimentError::internal("the run promises nothing"))
+            aggregator.ok_or_else(|| ExperimentError::internal("the run has no privacy guarantee"))
         };
         let claimed = aggregator(&spec(options, &rest, 1.0, options.noise_multiplier.get())?)?;
         let spec = spec(options, &rest, norm, noise.get())?;
@@ -220,7 +223,8 @@ impl Shared {
 
 impl Target for Shared {
     fn ledger(&self) -> Result<Ledger, ExperimentError> {
-        let cost = self.claimed.cost(1).ok_or_else(|| ExperimentError::internal("a round costs nothing"))?;
+        let cost =
+            self.claimed.cost(1).ok_or_else(|| ExperimentError::internal("the round has no privacy cost"))?;
         paid(&self.options, Unit::Client, Adjacency::ZeroOut, cost)
     }
 

@@ -1,50 +1,51 @@
-//! Paired differences over seeds, and whether chance explains them.
+//! Paired significance tests across seeds.
 //!
-//! A seed gives all settings the same division of the data and the same cohorts, so the difference of a pair varies less
-//! than its parts. If two settings were equally good, each difference would have either sign with the same chance: p is
-//! the share of all signs whose mean is at least as far from 0 (Fisher's randomisation test), corrected for the number of
-//! comparisons (Holm 1979). With n seeds it is at least 2/2ⁿ.
+//! Runs with the same seed share their data partition and cohorts, so paired differences vary less than the
+//! individual results. If two settings are equally good, each difference is equally likely to be positive or
+//! negative. The p-value is the fraction of sign assignments whose mean is at least as far from 0 as the
+//! observed mean (Fisher's randomisation test). It is corrected for multiple comparisons (Holm 1979). With n
+//! seeds, p is at least 2/2ⁿ.
 
 use super::group::Over;
 use algorithms::seed::derive;
 use std::collections::BTreeMap;
 
-/// Pairs up to which all signs are tried.
+/// Maximum number of pairs for which all sign assignments are enumerated.
 const EXACT: usize = 16;
-/// Random signs for more pairs.
+/// Number of random sign assignments sampled when there are more pairs.
 const DRAWS: u64 = 1 << 16;
-/// Value below which p counts.
+/// Significance level.
 const LEVEL: f64 = 0.05;
-/// Pairs that are enough for any number of comparisons.
+/// Upper limit when searching for the required number of pairs.
 const MOST: usize = 64;
 
-/// Smallest p that so many pairs can have in one of so many comparisons.
+/// Returns the smallest corrected p-value that is possible with the given numbers of pairs and comparisons.
 pub(super) fn least(pairs: usize, comparisons: usize) -> f64 {
     (comparisons as f64 * 2.0 / 2.0_f64.powi(pairs as i32)).min(1.0)
 }
 
-/// Fewest pairs with which p can fall below 0.05 in one of so many comparisons.
+/// Returns the minimum number of pairs with which the corrected p-value can fall below 0.05.
 pub(super) fn fewest(comparisons: usize) -> usize {
     (1..MOST).find(|pairs| least(*pairs, comparisons) < LEVEL).unwrap_or(MOST)
 }
 
-/// Difference of a row from the one that it is held against.
+/// Paired difference between a row and the baseline row.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Difference {
-    /// Difference of each seed that both have.
+    /// Difference for each seed that both rows have.
     pub(super) pairs: BTreeMap<u64, f64>,
-    /// Chance of a difference so large between equals; absent without a pair.
+    /// Two-sided p-value, or `None` if the rows have no seed in common.
     pub(super) p: Option<f64>,
 }
 
 impl Difference {
-    /// The difference over the seeds.
+    /// Returns the mean and standard deviation of the differences.
     pub(super) fn over(&self) -> Option<Over> {
         Over::of(&self.pairs.values().copied().collect::<Vec<_>>())
     }
 }
 
-/// Differences of each row's values by seed to those of the row `base`, which has none.
+/// Compares each row's per-seed values with those of row `base`. The entry for `base` itself is `None`.
 pub(super) fn differences(values: &[BTreeMap<u64, f64>], base: usize) -> Vec<Option<Difference>> {
     let pairs = |row: &BTreeMap<u64, f64>| -> BTreeMap<u64, f64> {
         let common = row.iter().filter_map(|(seed, value)| Some((*seed, value - values[base].get(seed)?)));
@@ -63,13 +64,13 @@ pub(super) fn differences(values: &[BTreeMap<u64, f64>], base: usize) -> Vec<Opt
     found
 }
 
-/// Share of all signs with which the sum is at least as far from 0.
+/// Returns the fraction of sign assignments whose sum is at least as far from 0 as the observed sum.
 fn chance(differences: &[f64]) -> Option<f64> {
     let n = differences.len();
     let sum = |signs: &dyn Fn(usize) -> bool| -> f64 {
         differences.iter().enumerate().map(|(at, x)| if signs(at) { *x } else { -x }).sum()
     };
-    // Sums that differ by rounding only are equal.
+    // Treat sums that differ only by rounding as equal.
     let slack = 1e-9 * differences.iter().map(|x| x.abs()).sum::<f64>();
     let least = sum(&|_| true).abs() - slack;
     match n {
@@ -82,13 +83,13 @@ fn chance(differences: &[f64]) -> Option<f64> {
         _ => {
             let sign = |draw: u64, at: usize| derive(draw, "signs", &[at as u64]) & 1 == 1;
             let hits = (0..DRAWS).filter(|draw| sum(&|at| sign(*draw, at)).abs() >= least).count();
-            // The signs that were found are one more draw, so that p is never 0.
+            // Count the observed signs as one more sample, so that p is never 0.
             Some((hits + 1) as f64 / (DRAWS + 1) as f64)
         }
     }
 }
 
-/// Holm's correction for the number of comparisons.
+/// Applies Holm's correction for multiple comparisons.
 fn correct(found: &mut [Option<Difference>]) {
     let mut chances: Vec<&mut f64> = found.iter_mut().flatten().filter_map(|one| one.p.as_mut()).collect();
     chances.sort_by(|a, b| a.total_cmp(b));
@@ -112,10 +113,10 @@ mod tests {
     fn chances_are_those_of_all_signs() {
         assert_eq!(chance(&[]), None);
         assert_eq!(chance(&[0.3]), Some(1.0));
-        // Only + + + + + + and its opposite are as far from 0.
+        // Only the all-positive and all-negative assignments are this far from 0.
         assert_eq!(chance(&[0.1, 0.2, 0.1, 0.3, 0.2, 0.1]), Some(2.0 / 64.0));
         assert_eq!(chance(&[0.0; 4]), Some(1.0));
-        // Two of the 8 sums are 0, all others are at least as far from it as 0.2.
+        // Two of the 8 sums are 0. The others have a magnitude of at least 0.2.
         assert_eq!(chance(&[0.1, 0.2, -0.1]), Some(6.0 / 8.0));
         let many: Vec<f64> = (0..20).map(|i| if i < 10 { 0.1 } else { -0.1 }).collect();
         assert_eq!(chance(&many), Some(1.0));
@@ -136,7 +137,7 @@ mod tests {
         let found = differences(&[better, base, other], 1);
         assert_eq!(found[1], None);
         let better = found[0].as_ref().unwrap();
-        // Two comparisons: twice 2/64.
+        // With two comparisons, the correction doubles 2/64.
         assert_eq!((better.pairs.len(), better.p), (6, Some(4.0 / 64.0)));
         assert!((better.over().unwrap().mean - 0.1).abs() < 1e-12);
         let other = found[2].as_ref().unwrap();

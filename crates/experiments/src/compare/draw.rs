@@ -1,5 +1,5 @@
-//! Accuracy over rounds of several runs, or another metric where they have no accuracy: the mean over seeds as a line,
-//! one standard deviation as a band.
+//! Plots accuracy against rounds for several runs, or another metric if they have no accuracy. The line is
+//! the mean across seeds, and the band is one standard deviation.
 
 use super::{
     group::{Comparison, Over, Row},
@@ -11,7 +11,7 @@ use plotters::prelude::*;
 use std::collections::BTreeSet;
 
 const SIZE: (u32, u32) = (960, 600);
-/// Told apart by most people, also with impaired colour vision (after Okabe and Ito), then darker ones.
+/// The colour-blind-safe palette of Okabe and Ito, followed by darker colours.
 const COLOURS: [RGBColor; 10] = [
     RGBColor(0, 114, 178),
     RGBColor(213, 94, 0),
@@ -25,14 +25,14 @@ const COLOURS: [RGBColor; 10] = [
     RGBColor(150, 150, 150),
 ];
 
-/// Model and data whose accuracy is drawn.
+/// Selects which accuracy to plot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccuracyCurve {
-    /// The model's, on the held-out set.
+    /// Accuracy of the global model on the held-out set.
     HeldOut,
-    /// The shared model's, on what clients hold out.
+    /// Accuracy of the global model on the clients' held-out data.
     Clients,
-    /// The clients' own models', there.
+    /// Accuracy of the personalised models on the clients' held-out data.
     Personal,
 }
 
@@ -57,12 +57,12 @@ impl AccuracyCurve {
 type Point = (f64, Over);
 type Drawn = Result<(), Box<dyn std::error::Error>>;
 
-/// Value that is drawn over the rounds.
+/// The quantity on the y-axis.
 #[derive(Debug, Clone, Copy)]
 enum Axis<'a> {
     /// An accuracy, in %.
     Accuracy(AccuracyCurve),
-    /// A metric that the model names.
+    /// A named metric that the model reports.
     Named(&'a str),
 }
 
@@ -81,7 +81,7 @@ impl Axis<'_> {
         }
     }
 
-    /// The part of the axis that is shown for values between these.
+    /// Returns the axis range for values between `low` and `high`, with a margin.
     fn range(self, low: f64, high: f64) -> std::ops::Range<f64> {
         let air = (high - low) * 0.05;
         match self {
@@ -94,7 +94,7 @@ impl Axis<'_> {
     }
 }
 
-/// The picture as SVG. Where no run has an accuracy, it shows the first metric that the runs have.
+/// Renders the plot as SVG. If no run has an accuracy, plots the first named metric instead.
 pub fn svg(
     compared: &Comparison,
     what: AccuracyCurve,
@@ -106,7 +106,7 @@ pub fn svg(
     let named = names.first().filter(|_| !is_judged);
     let axis = named.map_or(Axis::Accuracy(what), |name| Axis::Named(name));
     let all = compared.rows.iter().map(|row| (row.label.as_str(), curve(row, axis)));
-    // Runs without personal models have no curve of them.
+    // Skip rows without data, such as runs without personalised models.
     let curves: Vec<(&str, Vec<Point>)> = all.filter(|(_, points)| !points.is_empty()).collect();
     if curves.is_empty() {
         let text = "no run was evaluated, so there is nothing to draw";
@@ -118,13 +118,14 @@ pub fn svg(
     Ok(text)
 }
 
-/// Rounds done, and the value over the seeds that were evaluated there.
+/// Returns one point per round: the number of completed rounds, and statistics across the seeds evaluated in
+/// that round.
 fn curve(row: &Row, axis: Axis<'_>) -> Vec<Point> {
     let rounds: BTreeSet<u64> = row.runs.iter().flat_map(|run| &run.lines).map(|line| line.round).collect();
     let mut found = Vec::new();
     for round in rounds {
         let values = row.by_seed(|run| {
-            // Lines of a run are in the order of its rounds.
+            // A run's records are sorted by round.
             let at = run.lines.partition_point(|line| line.round < round);
             run.lines.get(at).filter(|line| line.round == round).and_then(|line| axis.of(line))
         });

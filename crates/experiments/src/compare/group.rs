@@ -1,7 +1,7 @@
-//! Rows of a comparison: runs that differ in their seed only, what tells them from the others, and the
-//! numbers over their seeds.
+//! Groups runs into the rows of a comparison, labels the rows and computes statistics across seeds.
 //!
-//! Runs on other data are another row. A seed counts once: of runs that repeat one the mean does.
+//! Runs share a row if they differ only in their seed. Runs on different data get separate rows. Repeated
+//! runs of one seed are averaged and count once.
 
 use super::{
     read::{self, Line, Run},
@@ -15,36 +15,36 @@ use std::{
     path::PathBuf,
 };
 
-/// Characters of a digest that tell data sets apart.
+/// Number of digest characters shown in a label.
 const DIGEST: usize = 8;
 
-/// Runs of the same settings on the same data.
+/// Runs with the same settings and the same data.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) label: String,
-    /// Key paths and values of the settings.
+    /// The settings, by dotted key path.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) runs: Vec<Run>,
 }
 
-/// Several runs beside each other.
+/// A set of finished runs, grouped by their settings.
 #[derive(Debug)]
 pub struct Comparison {
     pub(super) rows: Vec<Row>,
 }
 
-/// A value over seeds.
+/// Mean and standard deviation of a value across seeds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Over {
-    /// Seeds that have a value.
+    /// Number of seeds that have a value.
     pub(super) n: usize,
     pub(super) mean: f64,
-    /// Standard deviation of the sample; absent for one seed.
+    /// Sample standard deviation, or `None` for a single seed.
     pub(super) sd: Option<f64>,
 }
 
 impl Over {
-    /// `None` without a value.
+    /// Computes the statistics, or returns `None` if `values` is empty.
     pub(super) fn of(values: &[f64]) -> Option<Self> {
         let n = values.len();
         let mean = values.iter().sum::<f64>() / n as f64;
@@ -62,7 +62,8 @@ impl Over {
     }
 }
 
-/// Rounds, bytes and seconds (virtual ones, of a simulation) until an accuracy was first reached.
+/// Returns the rounds, bytes and seconds needed to first reach the `target` accuracy. Simulations report
+/// virtual seconds.
 pub(super) fn reached(lines: &[Line], target: f64) -> Option<[f64; 3]> {
     let at = lines.iter().position(|line| line.eval_accuracy.is_some_and(|accuracy| accuracy >= target))?;
     let bytes: u64 = lines[..=at].iter().map(|line| line.bytes).sum();
@@ -75,7 +76,7 @@ impl Row {
         self.runs.first()?.theory.as_ref()
     }
 
-    /// A value of each seed that has one; the mean where the seed was run more than once.
+    /// Returns `value` for each seed that has one. Repeated runs of a seed are averaged.
     pub(super) fn by_seed(&self, value: impl Fn(&Run) -> Option<f64>) -> BTreeMap<u64, f64> {
         let mut found: BTreeMap<u64, Vec<f64>> = BTreeMap::new();
         for run in &self.runs {
@@ -96,7 +97,8 @@ impl Row {
         self.runs.iter().map(|run| run.seed).collect()
     }
 
-    /// Warnings of seeds that were run twice with different results: their data, their program or their noise differ.
+    /// Returns a warning for each seed that was run twice with different results, which suggests different
+    /// data, binaries or noise.
     fn doubts(&self) -> Vec<String> {
         let results = |run: &Run| -> Vec<(u64, Option<f64>, BTreeMap<String, f64>)> {
             run.lines.iter().map(|line| (line.round, line.eval_accuracy, line.named.clone())).collect()
@@ -117,11 +119,11 @@ impl Row {
     }
 }
 
-/// Runs that belong into one row.
+/// The runs collected for one row.
 #[derive(Debug)]
 struct Group {
     settings: Value,
-    /// Digests of their data, as far as one of them tells them.
+    /// Data digests reported by any of the runs.
     data: BTreeMap<String, String>,
     runs: Vec<Run>,
 }
@@ -157,12 +159,12 @@ impl Comparison {
         let of_group = |group: &Group| {
             let mut settings = flatten(&group.settings);
             if let Some(schema) = group.settings["data"].get("schema") {
-                // Columns with their scales would fill a label.
+                // Show the schema as a digest, because the full schema is too long for a label.
                 settings.retain(|key, _| !key.starts_with("data.schema."));
                 let digest = blake3::hash(schema.to_string().as_bytes()).to_string();
                 settings.insert("data.schema".into(), digest.chars().take(DIGEST).collect());
             }
-            // Where only the data differ, nothing else tells two rows apart.
+            // If rows differ only in their data, label them with the data digests.
             let alike = groups.iter().filter(|other| other.settings == group.settings).count();
             if alike > 1 {
                 let short = |digest: &String| digest.chars().take(DIGEST).collect();
@@ -179,13 +181,13 @@ impl Comparison {
         Self { rows: rows.collect() }
     }
 
-    /// Warnings for whoever trusts the numbers.
+    /// Returns warnings about repeated seeds with inconsistent results.
     pub fn doubts(&self) -> Vec<String> {
         self.rows.iter().flat_map(Row::doubts).collect()
     }
 
-    /// Table for people: all rows after as many rounds, and as many bytes, as the shortest run has, and what
-    /// theory said beforehand.
+    /// Formats a table of accuracies at equal rounds and at equal bytes, followed by the theoretical
+    /// predictions. The shortest run sets both limits.
     pub fn equal(&self) -> String {
         let budget = Budget::of(&self.rows);
         let rounds = format!("at {} rounds, %", budget.rounds);
@@ -205,13 +207,14 @@ impl Comparison {
     }
 }
 
-/// Name of runs that all have one: `a = b` where a sweep has two labels for equal settings.
+/// Returns the name of a group if all its runs are named. If a sweep has two labels for the same settings,
+/// returns `a = b`.
 fn name_of(runs: &[Run]) -> Option<String> {
     let names: Option<BTreeSet<&str>> = runs.iter().map(|run| run.name.as_deref()).collect();
     Some(Vec::from_iter(names?).join(" = "))
 }
 
-/// Key paths and values.
+/// Flattens nested settings into dotted key paths and values.
 fn flatten(value: &Value) -> BTreeMap<String, String> {
     fn walk(value: &Value, path: &str, out: &mut BTreeMap<String, String>) {
         match value {
@@ -223,7 +226,7 @@ fn flatten(value: &Value) -> BTreeMap<String, String> {
             }
             Value::Null => {}
             Value::String(text) => drop(out.insert(path.to_owned(), text.clone())),
-            // 1 and 1.0 are one number, and most people type the first.
+            // Show 1.0 as 1, as most users write it.
             Value::Number(number) => {
                 let text = number.to_string();
                 out.insert(path.to_owned(), text.strip_suffix(".0").unwrap_or(&text).to_owned());
@@ -236,11 +239,11 @@ fn flatten(value: &Value) -> BTreeMap<String, String> {
     out
 }
 
-/// Labels that tell the settings apart: the algorithm, then what else differs. An algorithm's own keys are
-/// named only where its name does not do.
+/// Builds a distinguishing label for each row: the algorithm, followed by the settings that differ. Algorithm
+/// parameters are included only if the labels would otherwise be ambiguous.
 fn labels(settings: &[BTreeMap<String, String>]) -> Vec<String> {
     const KIND: &str = "algorithm.kind";
-    // Keys that runs with and without a coordinator cannot have in common say nothing about them.
+    // When federated and decentralised runs are mixed, ignore keys that only one mode has.
     const APART: [&str; 2] = ["cohort.", "vetting."];
     let mixed = settings.iter().any(|s| s.get("mode") != settings[0].get("mode"));
     let apart = |path: &str| {
@@ -265,7 +268,7 @@ fn labels(settings: &[BTreeMap<String, String>]) -> Vec<String> {
             Some(format!("{key}={}", settings.get(*path)?))
         });
         let label = kind.into_iter().chain(others).collect::<Vec<_>>().join(" ");
-        // Others differ from it by keys that it leaves to their defaults.
+        // This row uses the defaults for every key that differs.
         if label.is_empty() { "default".to_owned() } else { label }
     };
     let brief: Vec<String> = settings.iter().map(|settings| label(settings, true)).collect();
@@ -275,7 +278,7 @@ fn labels(settings: &[BTreeMap<String, String>]) -> Vec<String> {
     settings.iter().map(|settings| label(settings, false)).collect()
 }
 
-/// Keys of a topology beside which graph it is.
+/// Returns true for topology keys other than `topology.kind`.
 fn tuning(path: &str) -> bool {
     path.starts_with("topology.") && path != "topology.kind"
 }
@@ -300,7 +303,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A run whose rounds reached these accuracies.
+    /// Builds a run with the given accuracy in each round.
     pub(in crate::compare) fn run(kind: &str, prox: f64, alpha: f64, seed: u64, accuracies: &[f64]) -> Run {
         let line = |(round, accuracy): (u64, &f64)| training::Line::new(metrics(round, *accuracy)).into();
         let lines = (0..).zip(accuracies).map(line).collect();
@@ -384,7 +387,7 @@ pub(super) mod tests {
         assert_eq!(label(vec![called("a", "small"), called("b", "large")]), ["small", "large"]);
         let twice = vec![called("a", "small"), called("a", "base"), called("b", "large")];
         assert_eq!(label(twice), ["base = small", "large"]);
-        // Not where two have the same name, or one has none.
+        // Names are not used if they are duplicated or one is missing.
         assert_eq!(label(vec![called("a", "small"), called("b", "small")]), ["a", "b"]);
         assert_eq!(label(vec![called("a", "small"), run("b", 0.1, 1.0, 0, &[0.1])]), ["a", "b"]);
     }

@@ -1,4 +1,4 @@
-//! Numbers that runs end with: the columns of a comparison.
+//! Final metrics of a run, which form the columns of a comparison.
 
 use super::read::{Line, Run};
 use crate::{
@@ -8,38 +8,38 @@ use crate::{
 use algorithms::evaluation::Goal;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most classes of which each has a column.
+/// Maximum number of classes for which per-class columns are shown.
 const CLASSES: usize = 3;
 
-/// A number that a run ends with, in the order of columns.
+/// A final metric of a run. Variants are in column order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Measure {
-    /// Accuracy on the held-out set, mean of the last evaluated rounds.
+    /// Accuracy on the held-out set, averaged over the last evaluated rounds.
     Accuracy,
     /// The best accuracy of any round.
     Best,
-    /// Accuracy of the shared model on what clients hold out.
+    /// Accuracy of the global model on the clients' held-out data.
     Shared,
-    /// Accuracy of the clients' own models there.
+    /// Accuracy of the personalised models on the clients' held-out data.
     Personal,
-    /// Accuracy of clients at the end, by its key in the summary.
+    /// A client accuracy measured after training, identified by its key in the summary.
     AtEnd(&'static str),
-    /// Accuracy for the tenth of the clients that fares worst.
+    /// Accuracy of the worst 10 % of clients.
     Worst,
-    /// F1, mean over the classes.
+    /// Macro-averaged F1 score.
     F1,
-    /// Area under the ROC curve, mean over the classes.
+    /// Macro-averaged area under the ROC curve.
     Auc,
-    /// Share of a class's examples that are recognised.
+    /// Sensitivity (recall) of the named class.
     Sensitivity(String),
-    /// A metric that the model names, mean of the last evaluated rounds.
+    /// A named metric that the model reports, averaged over the last evaluated rounds.
     Named(String),
-    /// A metric that the model names, for the tenth of the clients that fares worst by it.
+    /// A named metric for the 10 % of clients that score worst on it.
     NamedWorst(String),
 }
 
 impl Measure {
-    /// Name for programs.
+    /// Returns the key used in JSON and CSV output.
     pub(super) fn key(&self) -> String {
         match self {
             Self::Accuracy => "final_accuracy".into(),
@@ -56,7 +56,7 @@ impl Measure {
         }
     }
 
-    /// Heading of a column.
+    /// Returns the column heading.
     pub(super) fn heading(&self) -> String {
         match self {
             Self::Accuracy => "final accuracy, %".into(),
@@ -75,12 +75,12 @@ impl Measure {
         }
     }
 
-    /// Whether it tells of the worst clients alone.
+    /// Returns true if the metric covers only the worst clients.
     pub(super) fn is_of_worst(&self) -> bool {
         matches!(self, Self::Worst | Self::NamedWorst(_))
     }
 
-    /// Direction in which it gets better.
+    /// Returns whether higher or lower values are better.
     pub(super) fn goal(&self) -> Goal {
         if let Self::Named(name) | Self::NamedWorst(name) = self { Goal::of(name) } else { Goal::Max }
     }
@@ -89,18 +89,18 @@ impl Measure {
         !matches!(self, Self::Auc | Self::Named(_) | Self::NamedWorst(_))
     }
 
-    /// A value as the column has it.
+    /// Formats a value for the table.
     pub(super) fn show(&self, value: f64) -> String {
         if self.is_share() { format!("{:.2}", value * 100.0) } else { format!("{value:.4}") }
     }
 
-    /// A difference of two values, with its sign.
+    /// Formats a difference between two values, with its sign.
     pub(super) fn show_change(&self, change: f64) -> String {
         if self.is_share() { format!("{:+.2}", change * 100.0) } else { format!("{change:+.4}") }
     }
 }
 
-/// A metric's name as papers write it.
+/// Returns the conventional spelling of a metric name, such as `RMSE`.
 fn written(name: &str) -> String {
     match name {
         "mae" | "rmse" => name.to_uppercase(),
@@ -109,14 +109,15 @@ fn written(name: &str) -> String {
     }
 }
 
-/// Mean of the last values that were measured.
+/// Returns the mean of the `last` most recent values.
 fn last_of(lines: &[Line], last: usize, value: impl Fn(&Line) -> Option<f64>) -> Option<f64> {
     let known: Vec<f64> = lines.iter().filter_map(value).collect();
     let shown = &known[known.len().saturating_sub(last)..];
     (!shown.is_empty()).then(|| shown.iter().sum::<f64>() / shown.len() as f64)
 }
 
-/// Measured numbers of a run; values of rounds are means of the `last` evaluated ones.
+/// Returns the final metrics of a run. Per-round metrics are averaged over the `last` most recent
+/// evaluations.
 pub(super) fn measures(run: &Run, last: usize) -> BTreeMap<Measure, f64> {
     let lines = &run.lines;
     let best = lines.iter().filter_map(|line| line.eval_accuracy).reduce(f64::max);

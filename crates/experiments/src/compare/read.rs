@@ -1,4 +1,4 @@
-//! Finds runs in folders and reads what they wrote.
+//! Finds finished runs in folders and reads their results.
 
 use super::theory::Theory;
 use crate::{
@@ -20,50 +20,53 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Folders within folders are looked into so deep.
+/// Maximum depth of the folder search.
 const DEPTH: usize = 4;
-/// Most classes that are looked at one by one.
+/// Maximum number of classes for which per-class metrics are computed.
 const CLASSES: usize = 20;
-/// Most unfinished simulations that are named.
+/// Maximum number of unfinished simulations listed by name.
 const NAMED: usize = 5;
 
-/// A run that wrote its metrics.
+/// The settings and results of a finished run.
 #[derive(Debug, Clone)]
 pub(super) struct Run {
     pub(super) folder: PathBuf,
-    /// Run file, number of clients and of examples, without name and seed: equal for runs that are compared as one.
+    /// The run file without its name and seed, plus the numbers of clients and examples. Runs in the same row
+    /// have equal settings.
     pub(super) settings: Value,
-    /// Digests of data, their context and their division, by these names, as far as the folder tells them.
+    /// Digests of the data, context and partition, where the folder records them.
     pub(super) data: BTreeMap<String, String>,
     pub(super) seed: u64,
-    /// Name that the sweep gives these settings, whatever the seed, where somebody named them.
+    /// The user's label for these settings in the sweep, if any. It does not include the seed.
     pub(super) name: Option<String>,
     pub(super) lines: Vec<Line>,
-    /// Prediction for a run without a coordinator.
+    /// Theoretical prediction, for decentralised runs only.
     pub(super) theory: Option<Theory>,
-    /// Rates of each class at the end, where the folder tells them and there are few.
+    /// Final per-class metrics. Empty if they were not recorded or there are too many classes.
     pub(super) classes: Vec<Class>,
-    /// Accuracy of clients at the end, by its key in the summary: after fine-tuning, and of those that were never seen.
+    /// Final accuracies of fine-tuned and unseen clients, by their key in the summary.
     pub(super) clients: BTreeMap<&'static str, f64>,
 }
 
-/// A round.
+/// Metrics of one round.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Line {
     pub(super) round: u64,
-    /// Accuracy of the model; without a coordinator the mean over the peers.
+    /// Accuracy of the model. In a decentralised run, the mean across peers.
     pub(super) eval_accuracy: Option<f64>,
-    /// Bytes that all who take part sent, the coordinator included.
+    /// Bytes sent by all participants, including the coordinator.
     pub(super) bytes: u64,
     pub(super) seconds: f64,
-    /// Accuracy of the shared model on what clients hold out, and of their own models there.
+    /// Accuracy of the global model on the clients' held-out data. The next field is the same for
+    /// personalised models.
     pub(super) federated_accuracy: Option<f64>,
     pub(super) personal_accuracy: Option<f64>,
-    /// Accuracy for the tenth of the clients that fares worst: as they measured it, else to be expected on their labels.
+    /// Accuracy of the worst 10 % of clients. If clients did not measure it, it is estimated from their label
+    /// distributions.
     pub(super) worst_accuracy: Option<f64>,
-    /// Metrics that the model names.
+    /// Named metrics that the model reports.
     pub(super) named: BTreeMap<String, f64>,
-    /// Metrics that the model names, for the tenth of the clients that fares worst by each.
+    /// Each named metric for the 10 % of clients that score worst on it.
     pub(super) named_worst: BTreeMap<String, f64>,
 }
 
@@ -88,7 +91,7 @@ impl From<training::Line> for Line {
     }
 }
 
-/// Line that a peer writes, as far as it is compared.
+/// The fields of a peer's metrics record that a comparison uses.
 #[derive(Debug, Deserialize)]
 struct PeerLine {
     round: u64,
@@ -99,7 +102,7 @@ struct PeerLine {
     seconds: f64,
 }
 
-/// A round as all peers saw it.
+/// Metrics of one round, collected from all peers.
 #[derive(Debug, Default)]
 struct Round {
     accuracies: Vec<f64>,
@@ -109,15 +112,16 @@ struct Round {
     seconds: f64,
 }
 
-/// Content of the folders that are compared.
+/// The runs found in the searched folders.
 #[derive(Debug, Default)]
 struct Found {
     runs: Vec<Run>,
-    /// Folders of simulations that have begun and not ended.
+    /// Folders of simulations that have started but not finished.
     unfinished: Vec<PathBuf>,
 }
 
-/// Every finished run in the folders, in the order of the folders' names. Says which simulations are left out.
+/// Reads every finished run in `folders`, sorted by folder name. Reports skipped unfinished simulations
+/// through `notify`.
 pub(super) fn runs(folders: &[PathBuf], notify: Notify) -> Result<Vec<Run>, ExperimentError> {
     let mut found = Found::default();
     let searched = folders.iter().try_for_each(|folder| {
@@ -138,7 +142,7 @@ pub(super) fn runs(folders: &[PathBuf], notify: Notify) -> Result<Vec<Run>, Expe
     searched.map(|()| found.runs)
 }
 
-/// Note on simulations that are not finished.
+/// Formats the notice about skipped unfinished simulations.
 fn left_out(unfinished: &[PathBuf]) -> String {
     let mut names: Vec<String> =
         unfinished.iter().take(NAMED).map(|folder| folder.display().to_string()).collect();
@@ -181,7 +185,7 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
     let spec = RunSpec::from_toml(&storage::read_text(&folder.join("run.toml"))?)
         .map_err(|error| damaged("run.toml", &error))?;
     let alone = spec.mode == Mode::Decentralised;
-    // Simulated peers have one file of lines, which are like a coordinator's.
+    // A decentralised simulation writes a single metrics file in the coordinator's format.
     let simulated = folder.join("point.json").is_file();
     let names = spec.data.schema.as_ref().map(Schema::classes).unwrap_or_default();
     let (lines, classes) = if alone && !simulated {
@@ -197,7 +201,7 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
     let seed = spec.seed;
     let mut name = None;
     let mut data = BTreeMap::new();
-    // Through text, in which 0.1 is what somebody typed, whatever its precision.
+    // Convert through text, so that an `f32` such as 0.1 keeps its short decimal form.
     let text = serde_json::to_string(&spec).map_err(ExperimentError::internal)?;
     let mut settings: Value = serde_json::from_str(&text).map_err(ExperimentError::internal)?;
     if let Some(settings) = settings.as_object_mut() {
@@ -208,7 +212,8 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
             if let Some(algorithm) = settings["algorithm"].as_object_mut() {
                 algorithm.remove("program");
             }
-            // A class that was changed between two runs is another algorithm under the same name.
+            // If the Python class changed between two runs, they use different algorithms despite the shared
+            // name.
             data.insert("program".to_owned(), program.to_string());
         }
         let point = storage::read_text(&folder.join("point.json")).ok();
@@ -217,7 +222,7 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
             name = point["point"].as_str().and_then(|name| named(name, point["label"].as_str()));
             settings.insert("clients".into(), point["clients"].clone());
             settings.insert("examples".into(), point["examples"].clone());
-            // Without one of the clients it is another experiment.
+            // A run that excludes a client is a different experiment.
             if !point["absent"].is_null() {
                 settings.insert("absent".into(), point["absent"].clone());
             }
@@ -228,7 +233,7 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
             }
         }
         if alone {
-            // Nobody reads these, and one that is compared with a run that does must not seem to differ in them.
+            // Decentralised runs ignore these sections, so they must not show up as differences.
             settings.retain(|key, _| !["cohort", "vetting"].contains(&key.as_str()));
         }
     }
@@ -237,7 +242,7 @@ fn read(folder: &Path) -> Result<Run, ExperimentError> {
     Ok(Run { folder, settings, data, seed, name, lines, theory, classes, clients })
 }
 
-/// Digest of an algorithm that somebody wrote for the run.
+/// Returns the digest of the run's custom algorithm, if it has one.
 fn own_digest(spec: &RunSpec) -> Option<Digest> {
     let of_peers = || spec.algorithm.peer_program().as_ref().map(peer_digest);
     spec.algorithm.program().as_ref().map(digest).or_else(of_peers)
@@ -248,14 +253,15 @@ fn summary(folder: &Path) -> Value {
     text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
 }
 
-/// Rates of each class at the end: on the held-out set of a simulation, else from what the workers told in detail.
+/// Returns the final per-class metrics from a simulation's held-out set, or else from the workers' detailed
+/// evaluations.
 fn classes(folder: &Path, lines: &[training::Line], names: &[String]) -> Vec<Class> {
     let summary = summary(folder);
     let known: Vec<Class> = serde_json::from_value(summary["by_class"].clone()).unwrap_or_default();
     if !known.is_empty() {
         return known;
     }
-    // Earlier programs kept who was taken for whom.
+    // Older versions stored only the confusion matrix.
     let kept: Option<Confusion> = serde_json::from_value(summary["evaluation"]["confusion"].clone()).ok();
     let mut clients = lines.iter().rev().filter_map(|line| line.metrics.clients.as_ref());
     let told = clients.find_map(|clients| Some((clients.confusion.clone()?, clients.auc.clone())));
@@ -264,8 +270,10 @@ fn classes(folder: &Path, lines: &[training::Line], names: &[String]) -> Vec<Cla
     few.map(|(confusion, areas)| by_class(&confusion, names, &areas)).unwrap_or_default()
 }
 
-/// `fedavg,alpha=0.1,seed=3` is called `fedavg alpha=0.1`; what has no label of its own is called by what differs.
-/// `typed` is the label, where the point's name spells it in another way.
+/// Derives a row name from a trial name: `fedavg,alpha=0.1,seed=3` becomes `fedavg alpha=0.1`. Returns `None`
+/// if the trial has no label.
+///
+/// `typed` is the label as the user wrote it, if the trial name spells it differently.
 fn named(point: &str, typed: Option<&str>) -> Option<String> {
     let mut parts: Vec<&str> = point.split(',').filter(|part| !part.starts_with("seed=")).collect();
     if let Some((first, typed)) = parts.first_mut().zip(typed) {
@@ -283,7 +291,7 @@ fn metrics<T: serde::de::DeserializeOwned>(folder: &Path) -> Result<std::vec::In
     Ok(lines.into_iter())
 }
 
-/// The rounds of a run without a coordinator, from the folders of all its peers.
+/// Reads the rounds of a decentralised run from the folders of all its peers.
 fn peers(folder: &Path) -> Result<Vec<Line>, ExperimentError> {
     let cannot = |error: std::io::Error| {
         ExperimentError::new(FailureKind::NotFound, format!("{}: {error}", folder.display()))

@@ -1,4 +1,4 @@
-//! A comparison as people and programs want it: which columns there are, and what each row has in them.
+//! Selects the columns of a comparison and formats it as a table, CSV or JSON.
 
 use super::{
     against::{Difference, differences, fewest, least},
@@ -15,18 +15,18 @@ use std::{
     path::Path,
 };
 
-/// Question that a comparison answers.
+/// Options that select what a comparison reports.
 #[derive(Debug, Clone)]
 pub struct Question {
-    /// Accuracy to be reached.
+    /// Target accuracy. Adds the rounds, bytes and time needed to reach it.
     pub target: Option<f64>,
-    /// Evaluated rounds whose mean is the final value.
+    /// Number of most recent evaluations that are averaged to give the final value.
     pub last: usize,
-    /// Whether the worst clients have a column.
+    /// Adds columns for the worst 10 % of clients.
     pub worst: bool,
-    /// Columns by name; none: all that were measured.
+    /// Names of the metrics to show. An empty list selects all measured metrics.
     pub metrics: Vec<String>,
-    /// Row that the others are held against: its label, its settings, or a folder of its runs.
+    /// Baseline row for significance tests, given by its label, its settings or a folder of its runs.
     pub against: Option<String>,
 }
 
@@ -36,10 +36,10 @@ impl Default for Question {
     }
 }
 
-/// Values of a row by measure and seed.
+/// The values of one row, by metric and seed.
 type Measured = BTreeMap<Measure, BTreeMap<u64, f64>>;
 
-/// Answer to a [`Question`].
+/// A comparison evaluated for a [`Question`], ready to be formatted.
 #[derive(Debug)]
 pub struct Report<'a> {
     rows: &'a [Row],
@@ -49,7 +49,7 @@ pub struct Report<'a> {
     against: Option<Against>,
 }
 
-/// Differences to one of the rows, by the first column.
+/// Differences from the baseline row in the first metric column.
 #[derive(Debug)]
 struct Against {
     base: usize,
@@ -57,10 +57,10 @@ struct Against {
 }
 
 impl Comparison {
-    /// Answers a question.
+    /// Computes the report for the given options.
     ///
     /// # Errors
-    /// If it names a metric or a row that there is not.
+    /// Fails if the options name an unknown metric or row.
     pub fn report<'a>(&'a self, question: &'a Question) -> Result<Report<'a>, ExperimentError> {
         let rows = &self.rows;
         let measured: Vec<Measured> = rows.iter().map(|row| measured(row, question.last)).collect();
@@ -99,7 +99,7 @@ fn columns(measured: &[Measured], question: &Question) -> Result<Vec<Measure>, E
     let shown = all.into_iter().filter(|measure| question.worst || !measure.is_of_worst());
     let mut columns: Vec<Measure> = shown.cloned().collect();
     if columns.is_empty() {
-        // Runs that were never evaluated have the usual columns, empty.
+        // If no run was evaluated, show the default columns with empty cells.
         columns = vec![Measure::Accuracy, Measure::Best];
     }
     if question.worst && !columns.iter().any(Measure::is_of_worst) {
@@ -108,7 +108,7 @@ fn columns(measured: &[Measured], question: &Question) -> Result<Vec<Measure>, E
     Ok(columns)
 }
 
-/// Tells whether a word is one of a row's label, or one of its settings as `--set` spells it.
+/// Returns true if `word` is part of the row's label, or matches one of its settings in `--set` syntax.
 fn describes(word: &str, row: &Row) -> bool {
     let setting = word.split_once('=').and_then(|(path, value)| Some((row.settings.get(path)?, value)));
     let is_set = setting.is_some_and(|(set, value)| match (set.parse::<f64>(), value.parse::<f64>()) {
@@ -118,12 +118,12 @@ fn describes(word: &str, row: &Row) -> bool {
     is_set || row.label.split(' ').any(|part| part == word)
 }
 
-/// The row that somebody means.
+/// Finds the row that `name` identifies by label, settings or folder.
 fn find(rows: &[Row], name: &str) -> Result<usize, ExperimentError> {
     if let Some(at) = rows.iter().position(|row| row.label == name) {
         return Ok(at);
     }
-    // Labels have spaces between their words, and the names of points commas.
+    // Labels separate their parts with spaces, and trial names with commas.
     let words = |row: &Row| [' ', ','].iter().any(|gap| name.split(*gap).all(|word| describes(word, row)));
     let holds = |row: &Row| row.runs.iter().any(|run| run.folder.starts_with(Path::new(name)));
     let found: Vec<usize> = (0..rows.len()).filter(|at| holds(&rows[*at]) || words(&rows[*at])).collect();
@@ -146,7 +146,7 @@ fn find(rows: &[Row], name: &str) -> Result<usize, ExperimentError> {
 }
 
 impl Report<'_> {
-    /// The table of all rows.
+    /// Returns the results table.
     pub fn sheet(&self) -> Sheet {
         let mut heading = vec!["settings".to_owned(), "seeds".to_owned()];
         heading.extend(self.columns.iter().map(Measure::heading));
@@ -190,7 +190,7 @@ impl Report<'_> {
         Over::of(&values.values().copied().collect::<Vec<_>>())
     }
 
-    /// The row with the best mean, where there is something to choose from.
+    /// Returns the row with the best mean, if at least two rows have a value.
     fn best(&self, measure: &Measure) -> Option<usize> {
         let means = (0..self.rows.len()).filter_map(|at| Some((at, self.over(at, measure)?.mean)));
         let means: Vec<(usize, f64)> = means.collect();
@@ -200,12 +200,13 @@ impl Report<'_> {
         means.iter().copied().reduce(better).filter(|_| means.len() > 1).map(|(at, _)| at)
     }
 
-    /// Notes for the reader on personal models and on the significance.
+    /// Returns caveats about the evaluation of personalised models and about statistical significance.
     pub fn notes(&self) -> Vec<String> {
         self.unmatched().into_iter().chain(self.few_seeds()).collect()
     }
 
-    /// A warning where personal models were judged on all labels alike, for which they are not made.
+    /// Returns a warning if personalised models were evaluated on all labels instead of each client's label
+    /// distribution.
     fn unmatched(&self) -> Option<String> {
         let is_unmatched = |row: &&Row| {
             let is = |key: &str, value: &str| row.settings.get(key).is_some_and(|own| own == value);
@@ -215,7 +216,7 @@ impl Report<'_> {
         };
         let row = self.rows.iter().find(is_unmatched)?;
         Some(format!(
-            "personal models of `{}` were judged on all labels alike; `evaluation.matched = true` takes the mix \
+            "personal models of `{}` were evaluated on all labels equally; set `evaluation.matched = true` to use the label mix \
              of each client",
             row.label
         ))
@@ -228,7 +229,7 @@ impl Report<'_> {
         let due = fewest(comparisons);
         let note = |pairs: usize| {
             format!(
-                "with {pairs} common seeds p is at least {:.3}: {due} seeds are the fewest that can tell a difference from \
+                "with {pairs} common seeds p is at least {:.3}: {due} seeds are needed to detect a difference from \
                  `{}` at 0.05",
                 least(pairs, comparisons),
                 self.rows[*base].label
@@ -237,7 +238,7 @@ impl Report<'_> {
         pairs.filter(|pairs| *pairs < due).map(note)
     }
 
-    /// A line for each seed of each row, for programs: the settings that differ, and all that was measured.
+    /// Returns CSV records, one for each seed of each row, with the settings that differ and all metrics.
     pub fn csv(&self) -> Vec<Vec<String>> {
         let differs = |key: &&String| {
             let first = self.rows[0].settings.get(*key);
@@ -280,7 +281,7 @@ impl Report<'_> {
         lines
     }
 
-    /// JSON for programs.
+    /// Returns the report as JSON.
     pub fn json(&self) -> Value {
         let budget = Budget::of(self.rows);
         (0..self.rows.len()).map(|at| self.object(at, budget)).collect()
@@ -324,7 +325,8 @@ impl Report<'_> {
     }
 }
 
-/// Rounds, MB and seconds to the target, and how many seeds reached it if not all did.
+/// Returns cells for the rounds, MB and seconds to reach `target`. If some seeds missed it, the cells show
+/// how many reached it.
 fn to_target(row: &Row, target: f64) -> [Cell; 3] {
     let all = row.seeds().len();
     [(0, 1.0), (1, 1e-6), (2, 1.0)].map(|(part, unit)| {
@@ -378,7 +380,7 @@ mod tests {
         near(&compared.report(&longer).unwrap().json()[0]["final_accuracy"]["mean"], 0.575);
     }
 
-    /// A run that predicts a number and ends with this error.
+    /// Builds a regression run with the given final error.
     fn of_number(kind: &str, seed: u64, error: f64) -> Run {
         let mut run = run(kind, 0.1, 1.0, seed, &[0.0]);
         run.lines[0].eval_accuracy = None;
@@ -446,7 +448,7 @@ mod tests {
         assert!(found("c").unwrap_err().contains("expected one of `a alpha=1`"));
         let question = ask("b");
         let report = compared.report(&question).unwrap();
-        assert!(report.notes()[0].contains("7 seeds are the fewest"), "{:?}", report.notes());
+        assert!(report.notes()[0].contains("7 seeds are needed"), "{:?}", report.notes());
     }
 
     #[test]

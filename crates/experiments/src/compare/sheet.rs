@@ -1,10 +1,10 @@
-//! A table in the forms that papers, notebooks and spreadsheets take.
+//! Formats result tables as plain text, Markdown, LaTeX or CSV.
 
 use crate::ExperimentError;
 use data::guard;
 use page::table;
 
-/// A table.
+/// A results table with a heading row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sheet {
     pub(super) heading: Vec<String>,
@@ -16,7 +16,7 @@ pub struct Sheet {
 pub(super) struct Cell {
     pub(super) text: String,
     pub(super) is_number: bool,
-    /// Whether it is the best of its column.
+    /// Whether this is the best value in its column.
     pub(super) is_best: bool,
 }
 
@@ -25,12 +25,12 @@ impl Cell {
         Self { text: text.to_owned(), is_number: false, is_best: false }
     }
 
-    /// A number, or a mean with its deviation.
+    /// Creates a numeric cell, which may include a standard deviation.
     pub(super) fn number(text: String) -> Self {
         Self { text, is_number: true, is_best: false }
     }
 
-    /// Nothing was measured.
+    /// Creates the placeholder for a missing value.
     pub(super) fn none() -> Self {
         Self::text("–")
     }
@@ -51,7 +51,7 @@ impl Cell {
 }
 
 impl Sheet {
-    /// Columns for a terminal.
+    /// Formats the table as aligned plain text.
     pub fn plain(&self) -> String {
         let heading: Vec<&str> = self.heading.iter().map(String::as_str).collect();
         let texts = |row: &Vec<Cell>| -> Vec<String> { row.iter().map(|cell| cell.text.clone()).collect() };
@@ -59,7 +59,7 @@ impl Sheet {
         table::table(&heading, &rows)
     }
 
-    /// A table for GitHub and notebooks.
+    /// Formats the table as GitHub-flavoured Markdown.
     pub fn markdown(&self) -> String {
         let line = |cells: Vec<String>| format!("| {} |", cells.join(" | "));
         let rule = (0..self.heading.len()).map(|at| if at == 0 { "---" } else { "---:" }.to_owned());
@@ -68,7 +68,7 @@ impl Sheet {
         head.into_iter().chain(rows).collect::<Vec<_>>().join("\n")
     }
 
-    /// A `tabular` with the rules of the package `booktabs`.
+    /// Formats the table as a LaTeX `tabular` that uses `booktabs`.
     pub fn latex(&self) -> String {
         let line = |cells: Vec<String>| format!("{} \\\\", cells.join(" & "));
         let columns = "r".repeat(self.heading.len().saturating_sub(1));
@@ -82,7 +82,7 @@ impl Sheet {
     }
 }
 
-/// Lines of CSV, in which texts that a spreadsheet would run as a formula stay text.
+/// Formats records as CSV. Escapes cells that a spreadsheet would evaluate as formulas.
 pub fn csv(lines: &[Vec<String>]) -> Result<String, ExperimentError> {
     let mut writer = csv::Writer::from_writer(Vec::new());
     for line in lines {
@@ -94,11 +94,12 @@ pub fn csv(lines: &[Vec<String>]) -> Result<String, ExperimentError> {
     Ok(String::from_utf8_lossy(&bytes).trim_end().to_owned())
 }
 
-/// Small Greek letters in the order of Unicode, which pdfLaTeX knows by these names alone.
+/// LaTeX commands for the lower-case Greek letters, in Unicode order. pdfLaTeX does not accept the letters
+/// directly.
 const GREEK: &str = "\\alpha \\beta \\gamma \\delta \\varepsilon \\zeta \\eta \\theta \\iota \\kappa \\lambda \\mu \\nu \\xi o \
                      \\pi \\rho \\varsigma \\sigma \\tau \\upsilon \\varphi \\chi \\psi \\omega";
 
-/// Text of a LaTeX document.
+/// Escapes text for LaTeX.
 fn latex(text: &str) -> String {
     let one = |c: char| match c {
         '\\' => "\\textbackslash{}".to_owned(),
@@ -106,21 +107,21 @@ fn latex(text: &str) -> String {
         '^' => "\\textasciicircum{}".to_owned(),
         '{' | '}' | '$' | '&' | '#' | '_' | '%' => format!("\\{c}"),
         '<' | '>' | '|' => format!("${c}$"),
-        // At the beginning of a row they would belong to the end of the last one.
+        // At the start of a row, LaTeX would parse these as arguments of the preceding `\\`.
         '[' | '*' => format!("{{{c}}}"),
         'α'..='ω' => format!("${}$", GREEK.split(' ').nth(c as usize - 'α' as usize).unwrap_or_default()),
         'Δ' => "$\\Delta$".to_owned(),
         '±' => "$\\pm$".to_owned(),
         '²' => "$^2$".to_owned(),
         '–' => "--".to_owned(),
-        // A line end would end the row's source line, and an empty one the paragraph.
+        // A newline would split the row, and a blank line would end the paragraph.
         c if c.is_control() => " ".to_owned(),
         c => c.to_string(),
     };
     text.chars().map(one).collect()
 }
 
-/// Text of a Markdown table.
+/// Escapes text for a Markdown table.
 fn markdown(text: &str) -> String {
     let one = |c: char| match c {
         '\\' | '|' | '*' | '_' | '`' | '<' | '[' | '~' => format!("\\{c}"),

@@ -1,17 +1,18 @@
-//! Compares what theory says of runs with and without a coordinator before anybody measures with where all of
-//! them are after as many rounds, and as many bytes, as the shortest of them has.
+//! Compares the theoretical ranking of federated and decentralised runs with their measured accuracy at equal
+//! rounds and equal bytes.
 //!
-//! The bound on the generalisation of decentralised training grows with `(1 + 6 √n κ)/n`, where κ is the constant
-//! of the consensus lemma; with a coordinator and everybody the same place holds `n^a/n` with `0 < a < 1`, which
-//! is at most 1 and below that for every graph (after Sun, Shen and Tao, arXiv:2310.03461; the constants are not
-//! checked against the paper's text). So it says which of two settings has the smaller bound, and no accuracy.
+//! The generalisation bound of decentralised training grows with `(1 + 6 √n κ)/n`, where κ is the constant of
+//! the consensus lemma. With a coordinator and full participation, the corresponding term is `n^a/n` with `0
+//! < a < 1`. That term is at most 1 and is smaller than the term of any graph (after Sun, Shen and Tao,
+//! arXiv:2310.03461; the constants have not been checked against the paper). The bound ranks settings but
+//! does not predict their accuracy.
 
 use super::{group::Row, read::Line};
 use gossip::report::{Mode, Report};
 use proto::spec::RunSpec;
 use serde_json::{Value, json};
 
-/// Prediction for a run without a coordinator.
+/// Theoretical quantities of a decentralised run.
 #[derive(Debug, Clone)]
 pub(super) struct Theory {
     topology: String,
@@ -24,7 +25,7 @@ pub(super) struct Theory {
 }
 
 impl Theory {
-    /// `None` for a run with a coordinator.
+    /// Computes the quantities, or returns `None` for a run with a coordinator.
     pub(super) fn of(spec: &RunSpec) -> Option<Self> {
         let mixing = spec.mixing().ok()?;
         let Report { topology, gap, topology_factor, doubling, analysis, plan, .. } =
@@ -56,7 +57,7 @@ impl Theory {
     }
 }
 
-/// Rounds and bytes that all runs have.
+/// The largest numbers of rounds and bytes that every run reached.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Budget {
     pub(super) rounds: u64,
@@ -71,12 +72,12 @@ impl Budget {
         Self { rounds: rounds.unwrap_or(0), bytes: bytes.unwrap_or(0) }
     }
 
-    /// The last accuracy within the rounds.
+    /// Returns the last accuracy measured within the round budget.
     pub(super) fn by_rounds(self, lines: &[Line]) -> Option<f64> {
         lines.iter().take_while(|line| line.round < self.rounds).filter_map(|line| line.eval_accuracy).last()
     }
 
-    /// The last accuracy within the bytes.
+    /// Returns the last accuracy measured within the byte budget.
     pub(super) fn by_bytes(self, lines: &[Line]) -> Option<f64> {
         let mut sent = 0;
         let within = lines.iter().take_while(|line| {
@@ -87,7 +88,7 @@ impl Budget {
     }
 }
 
-/// Rows by what theory puts first: those with a coordinator, then by the topology's factor.
+/// Ranks the rows by their theoretical bound: federated runs first, then by topology factor.
 fn predicted(rows: &[Row]) -> Vec<&str> {
     let factor = |row: &Row| row.theory().map_or(0.0, |theory| theory.factor.unwrap_or(f64::INFINITY));
     let mut order: Vec<&Row> = rows.iter().collect();
@@ -95,7 +96,7 @@ fn predicted(rows: &[Row]) -> Vec<&str> {
     order.into_iter().map(|row| row.label.as_str()).collect()
 }
 
-/// Text for people: what was predicted, and what came out at equal rounds.
+/// Formats the predicted ranking and the ranking measured at equal rounds.
 pub(super) fn told(rows: &[Row], budget: Budget) -> String {
     let mut lines: Vec<String> = rows.iter().filter_map(|row| Some(row.theory()?.text(&row.label))).collect();
     if lines.is_empty() {
@@ -144,7 +145,7 @@ mod tests {
             let graph = format!("[algorithm]\nkind='{algorithm}'\n[topology]\nkind='{graph}'\nnodes=16\n");
             Theory::of(&spec("mode='decentralised'", &graph)).unwrap()
         };
-        // The design's table.
+        // Expected values are from the design document.
         assert!((of("ring", "dpsgd").factor.unwrap() - 62.0).abs() < 0.5);
         assert!((of("static-exponential", "sgp").factor.unwrap() - 5.38).abs() < 0.01);
         assert!(of("static-exponential", "sgp").stability.is_some());

@@ -1,4 +1,4 @@
-//! Answer that a draw gives: a function of the noisy numbers alone, so that it costs nothing.
+//! Derives the final answer from the noisy values. This is post-processing, so it has no privacy cost.
 
 use super::{
     draw::Drawn,
@@ -8,7 +8,7 @@ use page::table;
 use privacy::Probability;
 use serde_json::{Value, json};
 
-/// Answer for `--json`.
+/// Returns the answer as JSON.
 pub fn json(drawn: &Drawn) -> Value {
     match &drawn.question {
         Question::Records | Question::Classes => json!(drawn.values),
@@ -24,7 +24,7 @@ pub fn json(drawn: &Drawn) -> Value {
     }
 }
 
-/// Answer for people.
+/// Formats the answer as a table.
 pub fn text(drawn: &Drawn) -> String {
     match &drawn.question {
         Question::Records => table::table(&["records", "count"], &counts(drawn, |_| "all".to_owned())),
@@ -52,9 +52,10 @@ fn counts(drawn: &Drawn, name: impl Fn(usize) -> String) -> Vec<Vec<String>> {
     drawn.values.iter().enumerate().map(|(at, value)| vec![name(at), value.to_string()]).collect()
 }
 
-/// Where the noisy counts reach each share of their sum, between the edges of its part of the axis. The counts
-/// up to a part are at least those up to an earlier one, which noise may have denied. `None`: nothing is left
-/// under the noise.
+/// Estimates quantiles from a noisy histogram by interpolating within bins.
+///
+/// Noise can make counts negative, so the cumulative counts are first made monotonic. A quantile is `None` if
+/// no cumulative count is positive.
 fn found(counts: &[i64], quantiles: &[Probability], up_to: f64) -> Vec<Option<f64>> {
     let mut sum = 0;
     let running = counts.iter().scan(0_i64, |most, count| {
@@ -75,7 +76,7 @@ fn found(counts: &[i64], quantiles: &[Probability], up_to: f64) -> Vec<Option<f6
     quantiles.iter().map(|p| at(p).filter(|_| all > 0)).collect()
 }
 
-/// Records, accuracy and mean loss.
+/// Returns the number of records, the accuracy and the mean loss.
 fn metrics(sums: &[i64], up_to: f64) -> (i64, Option<f64>, Option<f64>) {
     let at = |index: usize| sums.get(index).copied().unwrap_or(0) as f64 / SCALE as f64;
     let records = at(0);

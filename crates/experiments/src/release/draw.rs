@@ -1,4 +1,4 @@
-//! The draw: noise by `opendp`, and the file in which it is kept.
+//! Adds noise with `opendp` and stores the noisy result.
 
 use super::question::Question;
 use crate::{ExperimentError, FailureKind};
@@ -16,10 +16,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The directory of draws within the state directory.
+/// Subdirectory of the state directory that holds the releases.
 const FOLDER: &str = "releases";
 
-/// Draw, as it is kept.
+/// A noisy result in its stored form.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Drawn {
     /// Name of the data set in the ledger.
@@ -29,7 +29,7 @@ pub struct Drawn {
     pub(super) question: Question,
     /// Standard deviation of the noise, in records.
     pub deviation: Positive,
-    /// Noisy sums, in quanta of the question's grid.
+    /// Noisy sums, in the query's fixed-point units.
     pub(super) values: Vec<i64>,
 }
 
@@ -42,7 +42,7 @@ impl Drawn {
         serde_json::to_string(self).map_err(ExperimentError::internal)
     }
 
-    /// Durable before anybody is told, and for the owner's eyes only.
+    /// Writes the result durably, readable only by its owner. Must complete before the result is shown.
     pub(super) fn keep(&self, file: &Path) -> Result<(), ExperimentError> {
         let text = self.text()?;
         let folder = file.parent().unwrap_or(Path::new("."));
@@ -57,7 +57,7 @@ impl Drawn {
     }
 }
 
-/// Reads the draw that is kept under that name, if there is one.
+/// Reads the stored result, if there is one. Fails if it was made for a different query or noise level.
 pub(super) fn kept(
     file: &Path,
     question: &Question,
@@ -73,7 +73,7 @@ pub(super) fn kept(
         .map_err(|error| ExperimentError::new(FailureKind::Data, format!("{}: {error}", file.display())))?;
     if drawn.question != *question || drawn.deviation != deviation {
         return Err(ExperimentError::usage(format!(
-            "`{}` was drawn as {} with deviation {}: ask for that, or choose another --name",
+            "`{}` was already released as {} with deviation {}: repeat that query, or choose another --name",
             drawn.name,
             drawn.question.words(),
             drawn.deviation.get()
@@ -82,7 +82,7 @@ pub(super) fn kept(
     Ok(Some(drawn))
 }
 
-/// The numbers with noise of this deviation, in records.
+/// Adds discrete Gaussian noise to `exact`. `deviation` is the standard deviation in records.
 pub(super) fn noised(
     exact: &[i64],
     question: &Question,
@@ -103,7 +103,7 @@ pub(super) fn noised(
     let ours = 0.5 * (sensitivity / deviation).powi(2);
     if rho > ours * (1.0 + 1e-9) {
         return Err(ExperimentError::internal(format!(
-            "opendp says that this costs ρ = {rho}, the ledger {ours}"
+            "opendp reports a cost of ρ = {rho}, but the ledger would record {ours}"
         )));
     }
     noise.invoke(&exact.to_vec()).map_err(|error| ExperimentError::internal(format!("{error:?}")))
@@ -128,7 +128,7 @@ mod tests {
         let question = Question::Records;
         let drawn = Drawn { dataset: "d".into(), name: "n".into(), question, deviation, values: vec![7] };
         drawn.keep(&file).unwrap();
-        // The format of the first version, by whose digest ledgers name what was drawn then.
+        // The format must not change, because existing ledgers identify releases by the digest of this text.
         let text = r#"{"dataset":"d","name":"n","what":"records","deviation":20.0,"values":[7]}"#;
         assert_eq!(fs::read_to_string(&file).unwrap(), text);
         assert_eq!(kept(&file, &Question::Records, deviation).unwrap(), Some(drawn));

@@ -1,7 +1,7 @@
-//! The exact numbers behind an answer, in quanta: nobody is shown them.
+//! Computes the exact statistics before noise is added. These values are never shown.
 //!
-//! Each is a sum over records of what one record gives, which depends on no other record; that is what the
-//! cost of an answer rests on.
+//! Each statistic is a sum of per-record contributions that do not depend on other records. The privacy
+//! analysis relies on this.
 
 use super::question::{About, Question, Read, RecordStatistic, SCALE};
 use crate::{ExperimentError, FailureKind};
@@ -13,17 +13,17 @@ use proto::spec::DataSpec;
 use simulation::evaluation::classes;
 use std::path::PathBuf;
 
-/// Records in a pass of the engine.
+/// Batch size for evaluating the model.
 const BATCH: usize = 64;
-/// Characters of a record of text, where no run says so.
+/// Sequence length for text data if no run file specifies one.
 const SEQUENCE: usize = 80;
 
-/// The numbers of a question.
+/// Computes the exact values for a query, in its fixed-point units.
 pub(super) fn of(asked: &Read, source: &Source) -> Result<Vec<i64>, ExperimentError> {
     if asked.question != Question::Records && source.measures() {
         return Err(ExperimentError::usage(
-            "which classes there are and how features are scaled follows from the records of this data set, and \
-             would tell of them; expected a data set with fixed classes, or `--what records`",
+            "the classes and feature scaling of this data set are derived from its records, and \
+             would leak information about them; expected a data set with fixed classes, or `--what records`",
         ));
     }
     let run = asked.about.as_ref().map_or_else(
@@ -59,7 +59,7 @@ pub(super) fn of(asked: &Read, source: &Source) -> Result<Vec<i64>, ExperimentEr
 }
 
 impl About {
-    /// The network and its weights.
+    /// Builds the model and loads its weights.
     fn model(&self, data: &Dataset) -> Result<(Model, Vec<f32>), ExperimentError> {
         let model = Model::new(&self.spec.model, data.info()).map_err(ExperimentError::usage)?;
         let Some((path, bytes)) = &self.file else {
@@ -80,7 +80,7 @@ fn batches(data: &Dataset) -> impl Iterator<Item = Vec<usize>> {
     (0..parts).map(move |part| (part * BATCH..((part + 1) * BATCH).min(all)).collect())
 }
 
-/// Norms of the gradients of single records.
+/// Returns the gradient norm of each record.
 fn norms(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f64>, ExperimentError> {
     let mut all = Vec::with_capacity(data.len());
     let mut sum = vec![0.0; w.len()];
@@ -91,7 +91,7 @@ fn norms(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f64>, Experimen
     Ok(all)
 }
 
-/// Share of right predictions and mean loss of each record.
+/// Returns the accuracy and mean loss of each record.
 fn scores(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<(f64, f64)>, ExperimentError> {
     let classes = classes(data.info());
     let mut all = Vec::with_capacity(data.len());
@@ -108,12 +108,12 @@ fn scores(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<(f64, f64)>, E
     Ok(all)
 }
 
-/// The share of its bound that a number has; what is none has all of it.
+/// Returns `number / bound`, clamped to [0, 1]. Non-finite numbers map to 1.
 fn share(number: f64, bound: Positive) -> f64 {
     if number.is_finite() { (number / bound.get()).clamp(0.0, 1.0) } else { 1.0 }
 }
 
-/// Records by part of the axis; the last one has those beyond, too.
+/// Counts values in equal-width bins. The last bin includes values above `up_to`.
 fn histogram(numbers: &[f64], up_to: Positive, bins: u32) -> Vec<i64> {
     let mut counts = vec![0; bins as usize];
     for number in numbers {
@@ -123,7 +123,7 @@ fn histogram(numbers: &[f64], up_to: Positive, bins: u32) -> Vec<i64> {
     counts
 }
 
-/// Records, right ones and losses, in quanta.
+/// Returns the sums of records, correct predictions and losses, in fixed-point units.
 fn sums(scores: &[(f64, f64)], up_to: Positive) -> Vec<i64> {
     let mut sums = vec![0; 3];
     let quanta = |share: f64| (share.clamp(0.0, 1.0) * SCALE as f64).round() as i64;

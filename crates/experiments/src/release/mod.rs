@@ -1,13 +1,13 @@
-//! `starling privacy release`: counts, quantiles and metrics of a data set, told once, with noise by `opendp`.
+//! Differentially private counts, quantiles and metrics of a data set, for `starling privacy release`.
 //!
-//! Its sampler has no seed, so that another draw could not be made to be the same. What keeps a crash from
-//! telling two draws of one number is the order: the draw is durable in a file that nobody is shown, then the
-//! line in the ledger that names it by its digest, then it is told. Whoever asks again is told the same.
+//! The noise comes from `opendp`, whose sampler has no seed and cannot repeat a sample. The order of steps
+//! prevents a crash from revealing two samples of the same statistic. First the noisy result is written
+//! durably to a private file. Then its digest is recorded in the ledger. Only then is it shown. Repeating the
+//! query returns the stored result.
 //!
-//! Quantiles are read off one noisy histogram with fixed edges, so that any number of them costs what the
-//! histogram costs. Metrics are a vector of three sums (records, right ones, losses), to each of which a
-//! record gives at most one. Rounds use the project's own sampler instead, which takes its randomness as an
-//! argument: a retry then has the same noise.
+//! Quantiles are estimated from one noisy histogram with fixed bins, so extra quantiles have no extra cost.
+//! Metrics are three sums (records, correct predictions and losses), and each record contributes at most 1 to
+//! each. Training rounds use Starling's keyed sampler instead, so that a retry produces the same noise.
 
 pub mod answer;
 mod draw;
@@ -27,25 +27,25 @@ use serde_json::json;
 use std::{fs, num::NonZeroU64, path::PathBuf};
 use worker::ledger::{LedgerFault, Ledgers, Payment};
 
-/// Adjacency of every release beside a ledger that has no other promise yet.
+/// Adjacency relation used if the data set has no ledger yet.
 const ADJACENCY: Adjacency = Adjacency::ZeroOut;
 
 /// Data set, noise and budget of a release.
 #[derive(Debug, Clone)]
 pub struct ReleaseOptions {
-    /// The data set: as for `starling simulate`.
+    /// Path of the data set, in any format that `starling simulate` accepts.
     pub data: PathBuf,
-    /// Name of the data set in the ledger; that of the data by default.
+    /// Name of the data set in the ledger. Defaults to the name detected from the data.
     pub dataset: Option<String>,
-    /// State directory of the worker whose ledger pays; stop the worker first.
+    /// State directory of the worker whose ledger is charged. The worker must be stopped.
     pub state_dir: PathBuf,
     /// Name of the release.
     pub name: String,
     /// Standard deviation of the noise on each count, in records.
     pub deviation: Positive,
-    /// ε that the ledger may come to, at --delta.
+    /// Maximum total ε of the ledger, at `delta`.
     pub budget: Option<f64>,
-    /// δ of the ε that is shown.
+    /// The δ at which ε is reported.
     pub delta: f64,
 }
 
@@ -65,7 +65,7 @@ pub fn run(options: &ReleaseOptions, asked: &Read) -> Result<ReleaseReport, Expe
     let failed = |error: &dyn std::fmt::Display| ExperimentError::new(FailureKind::Failed, error.to_string());
     fs::create_dir_all(&options.state_dir)
         .map_err(|error| failed(&format!("{}: {error}", options.state_dir.display())))?;
-    // A worker that runs would go on to pay from what it knows.
+    // Lock out the worker, because a running worker would keep charging its outdated in-memory ledger.
     let _lock = worker::client_state::lock(&options.state_dir)
         .map_err(|error| failed(&format!("{error}; stop the worker first")))?;
     let (found, source) =
@@ -121,7 +121,7 @@ fn payment(
     let ledger = journal(ledgers, dataset).map(Journal::ledger);
     if let Some(ledger) = ledger.filter(|ledger| ledger.unit() != Unit::Record) {
         return Err(ExperimentError::usage(format!(
-            "the ledger of `{dataset}` counts by {}, and a count of records is one of records: give it a --dataset \
+            "the ledger of `{dataset}` counts by {}, but a release counts by record: give it a --dataset \
              of its own",
             json!(ledger.unit()).as_str().unwrap_or_default()
         )));

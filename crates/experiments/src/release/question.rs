@@ -1,5 +1,5 @@
-//! Question about a data set: all that an answer depends on beside the records and the noise, so that the
-//! same name can never mean two questions.
+//! Queries about a data set. A query includes every input other than the records and the noise, so one
+//! release name cannot refer to two different queries.
 
 use crate::ExperimentError;
 use privacy::{Mechanism, Positive, Probability};
@@ -7,20 +7,20 @@ use proto::spec::RunSpec;
 use serde::{Deserialize, Serialize};
 use std::{num::NonZeroU64, path::PathBuf};
 
-/// Quanta of one record in a sum of numbers that are no counts.
+/// Fixed-point units per record, for sums of real values.
 pub(super) const SCALE: i64 = 1 << 10;
 
-/// A number that a model makes of a record.
+/// A per-record statistic computed with a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordStatistic {
-    /// L2 norm of the gradient of its loss.
+    /// L2 norm of the gradient of the record's loss.
     GradientNorm,
-    /// Its loss.
+    /// The record's loss.
     Loss,
 }
 
-/// Question as it is kept.
+/// A query in its stored form.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum Question {
@@ -50,7 +50,7 @@ pub enum Question {
     },
 }
 
-/// A question and the model that it is about.
+/// A query together with the model that it evaluates.
 #[derive(Debug)]
 pub struct Read {
     /// The query.
@@ -59,22 +59,23 @@ pub struct Read {
     pub about: Option<About>,
 }
 
-/// Model that a question is about: the run, and the bytes of the file if it is not the run's first one.
+/// The model that a query evaluates.
 #[derive(Debug)]
 pub struct About {
     /// Run that defines the network.
     pub spec: RunSpec,
-    /// Path and contents of the model file.
+    /// Path and contents of the model file. `None` selects the run's initial weights.
     pub file: Option<(PathBuf, Vec<u8>)>,
 }
 
 impl Question {
-    /// Quanta in one record's largest contribution to a number, and the L2 norm of its contribution to all.
+    /// Returns the fixed-point units per record and the L2 sensitivity in those units.
     pub(super) fn grid(&self) -> (i64, NonZeroU64) {
         match self {
-            // Counts: a record is in one of them.
+            // Each record contributes to exactly one count.
             Self::Records | Self::Classes | Self::Quantiles { .. } => (1, NonZeroU64::MIN),
-            // Three numbers of at most one record each: √3 · SCALE, rounded up.
+            // Each record contributes at most `SCALE` to each of three sums, so the sensitivity is √3 ·
+            // `SCALE`, rounded up.
             Self::Metrics { .. } => {
                 let norm = (3.0_f64.sqrt() * SCALE as f64).ceil() as u64;
                 (SCALE, NonZeroU64::new(norm).unwrap_or(NonZeroU64::MIN))
@@ -82,7 +83,7 @@ impl Question {
         }
     }
 
-    /// Mechanism of the answer with noise of this deviation, in records.
+    /// Returns the mechanism to record in the ledger. `deviation` is the standard deviation in records.
     pub(super) fn mechanism(
         &self,
         deviation: Positive,
@@ -93,7 +94,7 @@ impl Question {
         Ok(Mechanism::DiscreteGaussian { deviation, sensitivity, dimensions })
     }
 
-    /// Question in words.
+    /// Formats the query for error messages.
     pub(super) fn words(&self) -> String {
         serde_json::to_string(self).unwrap_or_default().replace('"', "")
     }

@@ -1,5 +1,7 @@
-//! From `rule = "idea.py:Leash"` in a run file to the formulas, which are then part of the run: Python runs once, on the
-//! machine that submits or simulates, and nowhere else.
+//! Compiles a Python class, named as `rule = "idea.py:Leash"` in a run file, into formulas.
+//!
+//! The formulas become part of the run. Python therefore runs only once, on the machine that submits or
+//! simulates the run.
 
 use crate::{ExperimentError, FailureKind};
 use algorithms::own::Program;
@@ -12,25 +14,27 @@ use std::{
 use toml::{Table, Value};
 use training::objective;
 
-/// The package's module that makes the formulas.
+/// The Python module that compiles a class into formulas.
 const MODULE: &str = "starling.rule";
 
-/// Rules beside a run file, each made once.
+/// Loads and caches the custom algorithms that a run file refers to.
 #[derive(Debug, Default)]
 pub struct OwnRules {
     folder: PathBuf,
     known: BTreeMap<String, serde_json::Value>,
-    /// Processes that compute server steps, by the program without the values of its keys.
+    /// Commands that compute server steps in a subprocess, keyed by the program without its hyperparameter
+    /// values.
     processes: BTreeMap<String, Vec<String>>,
 }
 
 impl OwnRules {
-    /// Rules that a run file names, by paths that begin at its folder.
+    /// Creates a loader that resolves paths relative to the folder of the run file `file`.
     pub fn beside(file: &Path) -> Self {
         Self { folder: file.parent().map(Path::to_path_buf).unwrap_or_default(), ..Self::default() }
     }
 
-    /// Puts the formulas in the place of a rule's name in a run file. Says whether there was one.
+    /// Replaces `algorithm.rule` in a run file with the compiled formulas. Returns false if the run names no
+    /// such class.
     pub fn fill_in(&mut self, run: &mut Table) -> Result<bool, ExperimentError> {
         let algorithm = run.get_mut("algorithm").and_then(Value::as_table_mut);
         let own =
@@ -44,7 +48,7 @@ impl OwnRules {
         Ok(true)
     }
 
-    /// The formulas of a class.
+    /// Returns the formulas for `rule`, which has the form `FILE.py:CLASS`.
     pub fn program(&mut self, rule: &str) -> Result<serde_json::Value, ExperimentError> {
         if let Some(known) = self.known.get(rule) {
             return Ok(known.clone());
@@ -63,7 +67,7 @@ impl OwnRules {
         if !output.status.success() {
             return Err(wrong(String::from_utf8_lossy(&output.stderr).trim()));
         }
-        // What a script prints while it is loaded stands before it.
+        // The formulas are on the last line, after anything that the script prints on import.
         let text = String::from_utf8_lossy(&output.stdout);
         let made = text.lines().last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
         let made = made.ok_or_else(|| wrong("Python printed no formulas"))?;
@@ -75,20 +79,21 @@ impl OwnRules {
         Ok(made)
     }
 
-    /// The process that computes a run's server step, where no formula says it.
+    /// Returns the command that computes the run's server step, or `None` if the step needs no subprocess.
     pub(crate) fn process_of(&self, spec: &RunSpec) -> Result<Option<objective::Command>, String> {
         let Some(program) = spec.algorithm.program().filter(Program::is_beside) else { return Ok(None) };
         let name = &program.name;
         let command = self.processes.get(&program.canonical()).cloned().ok_or_else(|| {
             format!(
-                "no formula says the server step of `{name}`; name its class, as `rule = \"FILE.py:{name}\"`"
+                "the server step of `{name}` runs in Python; name its class, as in `rule = \"FILE.py:{name}\"`"
             )
         })?;
         Ok(Some(objective::Command { command, dir: None, env: BTreeMap::new() }))
     }
 }
 
-/// Asks the first Python that has the package: the one beside this program, or that of the path.
+/// Runs the first Python interpreter that has the `starling` package. Tries the one next to this binary, then
+/// the one on `PATH`.
 fn ask(rule: &str) -> Result<(String, Output), ExperimentError> {
     let beside = std::env::current_exe().ok().and_then(|program| Some(program.parent()?.join("python3")));
     let mut found = false;
@@ -103,7 +108,7 @@ fn ask(rule: &str) -> Result<(String, Output), ExperimentError> {
     }
     let what = if found { "no Python here has the package `starling`" } else { "there is no `python3` here" };
     let text = format!(
-        "{rule}: {what}, which makes formulas of a class: `pip install ./python` in a clone of Starling"
+        "{rule}: {what}, which is needed to compile the class: run `pip install ./python` in a clone of Starling"
     );
     Err(ExperimentError::new(FailureKind::NotFound, text))
 }

@@ -1,5 +1,8 @@
-//! An algorithm as a Rust file: a first version that does the same arithmetic in the same order, to be made shorter
-//! with what `crates/algorithms/src/parts` has. Each method computes its numbers once, and its vectors in one loop.
+//! Translates a custom algorithm's formulas into a Rust source file.
+//!
+//! The generated code performs the same arithmetic in the same order. It is a starting point that can be
+//! shortened with the helpers in `crates/algorithms/src/parts`. Each method computes its scalars once and its
+//! vectors in a single loop.
 
 use algorithms::{
     fold::Weighting,
@@ -10,7 +13,7 @@ use std::{
     fmt::Write,
 };
 
-/// Writes the file, or says what must be written by hand.
+/// Returns the Rust source, or an error that names the part that must be written by hand.
 pub fn write(program: &Program) -> Result<String, String> {
     let by_hand = |what: &str| Err(format!("`{}` has {what}, which must be written by hand", program.name));
     if program.step.is_some() {
@@ -81,7 +84,7 @@ impl Settings for {name} {{
     )
 }
 
-/// The methods that only say what there is.
+/// Generates the methods that declare the algorithm's vectors and how they are aggregated.
 fn facts(program: &Program) -> String {
     let weighting = match program.weighting {
         Weighting::Examples => "Examples",
@@ -262,19 +265,19 @@ fn apply(program: &Program) -> String {
     )
 }
 
-/// The name of a parameter, which begins with an underscore where these lines do not use it.
+/// Returns a parameter name, prefixed with an underscore if `lines` does not use it.
 fn parameter(name: &str, lines: &str) -> String {
     let used = [".", "[", ","].iter().any(|next| lines.contains(&[name, next].concat()));
     if used { name.to_owned() } else { format!("_{name}") }
 }
 
-/// The lines of one method.
+/// Builds the body of one generated method.
 struct Method<'a> {
     formulas: &'a Formulas,
     are_vectors: Vec<bool>,
-    /// Operations whose result is read from an upload.
+    /// Nodes whose value is read from the upload instead of being computed.
     read: BTreeMap<usize, &'a str>,
-    /// Operations that have a line.
+    /// Expressions of the nodes that have already been emitted.
     said: BTreeMap<usize, String>,
     given: BTreeSet<String>,
     numbers: Vec<String>,
@@ -289,7 +292,7 @@ impl<'a> Method<'a> {
         Self { formulas, are_vectors, read, said, given, numbers: Vec::new(), vectors: Vec::new() }
     }
 
-    /// The expression of an operation, after the lines that it needs.
+    /// Returns the expression for a node, after emitting the statements that it depends on.
     fn say(&mut self, at: usize) -> String {
         if let Some(said) = self.said.get(&at) {
             return said.clone();
@@ -310,7 +313,7 @@ impl<'a> Method<'a> {
                 format!("n{at}")
             }
             (None, Node::Each(op, operands)) => self.each(at, *op, operands),
-            // Refused before.
+            // `write` has already rejected this node.
             (None, Node::Dot(..)) => String::new(),
         };
         self.said.insert(at, text.clone());
@@ -373,7 +376,7 @@ impl<'a> Method<'a> {
         format!("{letter}{at}")
     }
 
-    /// All lines, after which each result is a `Vec` called `new_NAME`.
+    /// Returns the method body. The body binds each result to a `Vec` named `new_NAME`.
     fn lines(mut self, outs: &BTreeMap<&str, usize>, length: &str) -> String {
         let results: Vec<(&str, String)> = outs.iter().map(|(name, at)| (*name, self.say(*at))).collect();
         let mut lines = Vec::new();
@@ -397,7 +400,7 @@ impl<'a> Method<'a> {
 mod tests {
     use super::*;
 
-    /// A file that the tests of `algorithms` compile and run beside its formulas.
+    /// Includes a generated file that the `algorithms` tests compile and compare with its formulas.
     macro_rules! written {
         ($file:literal) => {
             include_str!(concat!("../../../algorithms/tests/fixtures/written/", $file, ".rs"))

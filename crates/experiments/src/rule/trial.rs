@@ -1,5 +1,7 @@
-//! An algorithm on a problem whose solution is known: four clients, each with a parabola of its own in 5 dimensions, of
-//! which two or three take part in a round. Mistakes that no check of the formulas sees show here.
+//! Checks a custom algorithm on a toy problem with a known optimum.
+//!
+//! Each of four clients has its own quadratic objective in 5 dimensions, and two or three clients take part
+//! in each round. This reveals mistakes that static checks of the formulas miss.
 
 use algorithms::{
     Algorithm, MODEL, Params, RoundFacts, Vectors,
@@ -15,7 +17,7 @@ use std::{convert::Infallible, fmt, sync::Arc};
 const ROUNDS: usize = 60;
 const STEPS: u32 = 5;
 const LR: f64 = 0.05;
-/// Examples of each client.
+/// Number of examples of each client.
 const EXAMPLES: [f64; 4] = [10.0, 20.0, 30.0, 40.0];
 /// Curvature and minimum of each client in each dimension.
 const PARABOLAS: [[(f64, f64); 5]; 4] = [
@@ -24,23 +26,23 @@ const PARABOLAS: [[(f64, f64); 5]; 4] = [
     [(0.9, 2.0), (1.4, 0.0), (0.5, -3.0), (2.0, 1.0), (1.0, -2.0)],
     [(1.1, 0.5), (0.7, 3.0), (1.6, 1.0), (0.5, -2.0), (0.9, 1.0)],
 ];
-/// Clients of a round, in turn.
+/// The cohorts, which repeat in this order.
 const COHORTS: [&[usize]; 4] = [&[0, 1], &[1, 2, 3], &[0, 3], &[0, 2, 3]];
-/// Part of an upload that arrives where its loss is tried.
+/// Factor by which uploads are scaled to simulate lossy compression.
 const READ: f64 = 0.7;
-/// Relative difference that counts as none.
+/// Relative tolerance for comparing vectors.
 const SMALL: f64 = 1e-9;
 
-/// Result of a trial.
+/// Result of checking an algorithm on the toy problem.
 #[derive(Debug, Serialize)]
 pub struct Report {
     /// Distance to the optimum before the first round.
     start: f64,
     /// Distance after the last round.
     end: f64,
-    /// Distance after the last round of `fedavg`, with the same weights.
+    /// Final distance of `fedavg` with the same client weighting, as a baseline.
     fedavg: f64,
-    /// Sentences about what is wrong.
+    /// Descriptions of the problems found.
     findings: Vec<String>,
 }
 
@@ -60,7 +62,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Tries an algorithm.
+/// Runs the algorithm on the toy problem and reports any problems.
 pub fn run(program: &Program) -> Result<Report, String> {
     let params: Params = [("program".to_owned(), serde_json::json!(program))].into_iter().collect();
     let own = || Federation::new(NAME, &params);
@@ -77,7 +79,7 @@ pub fn run(program: &Program) -> Result<Report, String> {
         findings.push(format!("a vector is not finite after {} rounds", plain.rounds));
     } else if end > start {
         findings.push(
-            "it moves away from the optimum; smaller steps, of the server or of the clients, may help"
+            "the model moves away from the optimum; smaller steps, of the server or of the clients, may help"
                 .to_owned(),
         );
     }
@@ -87,7 +89,7 @@ pub fn run(program: &Program) -> Result<Report, String> {
     Ok(Report { start, end, fedavg: fedavg.distance(program.weighting), findings })
 }
 
-/// Findings about server vectors and the means of the clients' vectors.
+/// Checks that a server vector equals the mean of a client vector exactly when the two share a name.
 fn balance(program: &Program, plain: &Federation, lossy: &Federation) -> Vec<String> {
     let mut findings = Vec::new();
     for server in program.server() {
@@ -101,7 +103,7 @@ fn balance(program: &Program, plain: &Federation, lossy: &Federation) -> Vec<Str
                 ));
             } else if server == client && !lossy.follows(server, client) {
                 findings.push(format!(
-                    "`{server}` of the server parts from the mean of the clients' when uploads are compressed: \
+                    "`{server}` of the server diverges from the mean of the clients' when uploads are compressed: \
                      compute what `finish` keeps from the vector that it sends, as in `own.{client} + sent`"
                 ));
             } else if server != client && follows {
@@ -115,7 +117,7 @@ fn balance(program: &Program, plain: &Federation, lossy: &Federation) -> Vec<Str
     findings
 }
 
-/// A federation in memory, in `f64`.
+/// An in-memory federation that computes in `f64`.
 struct Federation {
     algorithm: Box<dyn Algorithm<f64>>,
     server: Vectors<f64>,
@@ -156,7 +158,7 @@ impl Federation {
         self.algorithm.apply(&mut self.server, &mean, &facts);
     }
 
-    /// One client's round: its upload as the server reads it.
+    /// Trains one client for a round. Returns its upload as the server receives it.
     fn client(&mut self, client: usize) -> Vectors<f64> {
         let down = &self.server;
         let state = &self.clients[client];
@@ -199,7 +201,8 @@ impl Federation {
         squares.sum::<f64>().sqrt()
     }
 
-    /// Whether a server vector is the mean of what clients keep under that name, and not zero.
+    /// Returns true if the vector `server` is non-zero and equals the mean of the clients' vectors named
+    /// `client`.
     fn follows(&self, server: &str, client: &str) -> bool {
         let count = self.clients.len() as f64;
         let server = &self.server[server];

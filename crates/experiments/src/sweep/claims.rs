@@ -1,11 +1,13 @@
-//! Claims on the points of a sweep, so that any number of processes, also on several machines, can share one folder.
+//! Claims on the trials of a sweep, which let processes on several machines share one output folder.
 //!
-//! A claim is the newest file `taken-N` in a point's folder, held locked. Files are made exclusively, and the newest
-//! stays as long as a simulation is unfinished there, so that two processes never hold one point. A lock ends with its
-//! process. Where there are no locks, or those of another machine do not reach here, a process shows that it lives by
-//! writing its file anew every half minute. No machine's clock decides whether it is dead: times are compared with the
-//! file system's own, and whoever seems silent by them is watched before its point is taken, since some file systems take
-//! the times of their clients.
+//! A claim is the newest `taken-N` file in a trial's folder, and its holder keeps it locked. Claim files are
+//! created exclusively, and the newest remains until the trial finishes. Two processes therefore never hold
+//! the same trial.
+//!
+//! A lock is released when its process exits. Locks may be unsupported or invisible across machines, so the
+//! holder also rewrites its file every 30 seconds as a heartbeat. The file's age is measured with the file
+//! system's clock, not a machine's. Some file systems use their clients' clocks, so a claim that looks stale
+//! is watched for a heartbeat before it is taken over.
 
 use crate::Notify;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -26,32 +28,32 @@ use std::{
 };
 
 const PREFIX: &str = "taken-";
-/// Beginning of the name of a claim in the making.
+/// File name prefix of a claim that is still being created.
 const DRAFT: &str = "taken-draft-";
-/// Time between two signs of life.
+/// Interval between heartbeats.
 const BEAT: Duration = Duration::from_secs(30);
-/// Silence after which a process on another machine is watched.
+/// Age of the last heartbeat after which another machine's claim looks stale.
 const SILENCE: Duration = Duration::from_mins(5);
-/// Time without a sign of life after which a process that is watched counts as dead.
+/// Time for which a stale claim is watched before its holder is considered dead.
 const WATCH: Duration = Duration::from_secs(75);
-/// Looks at a process in that time.
+/// Number of polls while a stale claim is watched.
 const WATCH_LOOKS: u32 = 50;
-/// Attempts to lock a file that somebody may just be looking at, and the pause between them.
+/// Number of attempts to lock a claim file, which another process may be inspecting briefly.
 const LOOKS: usize = 3;
 const GLANCE: Duration = Duration::from_millis(10);
 
-/// A process that runs a point, or did.
+/// The process that holds or last held a claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Holder {
-    /// Name of its machine.
+    /// Host name.
     #[serde(default)]
     machine: String,
-    /// Mark that changes when that machine starts anew: processes with the same value see each other's locks.
+    /// The machine's boot id. Processes with the same boot id see each other's locks.
     #[serde(default)]
     boot: String,
     #[serde(default)]
     process: u32,
-    /// Why it gave the point back unfinished; empty if it was interrupted, absent while it runs.
+    /// Why the trial was released unfinished. Empty after an interruption, and `None` while the trial runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     left: Option<String>,
 }
@@ -77,33 +79,34 @@ impl std::fmt::Display for Holder {
     }
 }
 
-/// State of a point's folder.
+/// The claim state of a trial.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ClaimState {
-    /// Nobody runs it.
+    /// No process is running the trial.
     Free,
-    /// A process failed in it: why, and when by the clock of the file system.
+    /// The trial failed. `when` is measured by the file system's clock.
     Failed { why: String, when: SystemTime },
-    /// A process runs it.
+    /// A process is running the trial.
     Taken(Holder),
-    /// A process on another machine ran it, and seems to be dead.
+    /// The holder is on another machine and has stopped sending heartbeats.
     Silent(Holder),
 }
 
-/// A process that takes points.
+/// Claims trials on behalf of this process.
 #[derive(Debug)]
 pub(super) struct Claimant {
-    /// Said if another process takes a point over, because this one was silent for too long.
+    /// Triggered if another process takes over a trial because this process missed its heartbeats.
     stop: Stop,
-    /// When this process began, by the clock of the file system: points that failed later are not tried again.
+    /// Start time of this process by the file system's clock. Trials that failed after this time are not
+    /// retried.
     began: Option<SystemTime>,
     watch: Duration,
     notify: Notify,
-    /// Files of silent processes, and what was seen of them first.
+    /// Stale claim files that are being watched, with the first heartbeat observed for each.
     watched: Mutex<BTreeMap<PathBuf, Heartbeat>>,
 }
 
-/// The time of a file, and when it was looked at.
+/// A claim file's modification time, and when it was observed.
 #[derive(Debug, Clone, Copy)]
 struct Heartbeat {
     touched: Option<SystemTime>,
@@ -112,28 +115,28 @@ struct Heartbeat {
 
 impl Heartbeat {
     fn of(path: &Path) -> Self {
-        // Opening a file makes network file systems ask for its facts anew.
+        // Opening the file makes network file systems refresh its cached metadata.
         let touched = File::open(path).and_then(|file| file.metadata()?.modified()).ok();
         Self { touched, at: Instant::now() }
     }
 }
 
-/// A point that this process runs.
+/// A claim that this process holds on a trial.
 #[derive(Debug)]
 pub(super) struct Claim {
     path: PathBuf,
     file: File,
     holder: Holder,
-    /// Ends the signs of life when it is dropped.
+    /// The heartbeat thread, which stops when the sender is dropped.
     beat: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
-/// Whether a file in a point's folder belongs to this module.
+/// Returns true if `name` is the name of a claim file or one of its temporary files.
 pub(super) fn is_claim(name: &std::ffi::OsStr) -> bool {
     name.to_str().is_some_and(|name| name.starts_with(PREFIX))
 }
 
-/// Time by the clock that a folder's files have theirs from.
+/// Returns the current time according to the file system that holds `folder`.
 fn time_in(folder: &Path) -> std::io::Result<SystemTime> {
     let mut file = tempfile::Builder::new().prefix(&format!("{PREFIX}clock-")).tempfile_in(folder)?;
     file.write_all(b"?")?;
@@ -154,14 +157,14 @@ fn path_of(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("{PREFIX}{number}"))
 }
 
-/// Looks who runs a point, and changes nothing.
+/// Returns the claim state of a trial without claiming it.
 pub(super) fn state_of(folder: &Path) -> ClaimState {
     let Ok(Some(number)) = newest(folder) else { return ClaimState::Free };
     look(folder, &path_of(folder, number))
 }
 
 fn look(folder: &Path, path: &Path) -> ClaimState {
-    // A file that is gone belonged to a point that is finished.
+    // The claim file is removed when its trial finishes.
     let Ok(mut file) = OpenOptions::new().read(true).write(true).open(path) else { return ClaimState::Free };
     let mut locked = file.try_lock();
     for _ in 1..LOOKS {
@@ -191,25 +194,27 @@ fn look(folder: &Path, path: &Path) -> ClaimState {
         return ClaimState::Free;
     }
     let holder = holder.unwrap_or_default();
-    // Others may look, too.
+    // Release the lock, so that other processes can inspect the file.
     drop(file);
     let age = touched.and_then(|touched| Ok(time_in(folder)?.duration_since(touched).unwrap_or_default()));
     if age.is_ok_and(|age| age > SILENCE) { ClaimState::Silent(holder) } else { ClaimState::Taken(holder) }
 }
 
 impl Claimant {
-    /// Makes a claimant of this process; `shared`: the folder in which others may work on points of the same sweep.
+    /// Creates a claimant. `shared` is the sweep folder that other processes may also be working in.
     pub(super) fn new(shared: Option<&Path>, stop: Stop, notify: Notify) -> Self {
-        // In a folder that cannot be written nothing will be taken.
+        // Ignore errors: no trial can be claimed in an unwritable folder anyway.
         let began = shared.and_then(|folder| fs::create_dir_all(folder).and_then(|()| time_in(folder)).ok());
         Self { stop, began, watch: WATCH, notify, watched: Mutex::default() }
     }
 
-    /// Takes a point, or says who has it. One whose process is silent is refused at first, so that others can be run
-    /// while it is watched; the second call waits until that is over.
+    /// Claims a trial, or returns the state that prevents the claim.
+    ///
+    /// The first call for a stale claim returns immediately, so that other trials can run while it is
+    /// watched. The second call waits for the rest of the watch period.
     ///
     /// # Errors
-    /// If the folder cannot be written.
+    /// Fails if the folder cannot be written.
     pub(super) fn take(&self, folder: &Path) -> std::io::Result<Result<Claim, ClaimState>> {
         fs::create_dir_all(folder)?;
         loop {
@@ -226,7 +231,7 @@ impl Claimant {
             };
             let mut claim = Claim { path, file, holder, beat: None };
             if newest(folder)? != Some(mine) {
-                // Somebody had taken it before this process looked.
+                // Another process claimed the trial first.
                 claim.remove();
                 continue;
             }
@@ -239,7 +244,7 @@ impl Claimant {
         }
     }
 
-    /// Reason not to take a point whose newest file this is.
+    /// Returns the state that prevents claiming the trial, if any. `path` is its newest claim file.
     fn against(&self, folder: &Path, path: &Path) -> Option<ClaimState> {
         match look(folder, path) {
             ClaimState::Free => None,
@@ -251,7 +256,7 @@ impl Claimant {
                     return Some(ClaimState::Silent(holder));
                 };
                 (self.notify)(format!(
-                    "{}: {holder} seems to be dead; waiting for a sign of life",
+                    "{}: {holder} seems to be dead; waiting for a heartbeat",
                     folder.display()
                 ));
                 if self.stays_silent(path, first) {
@@ -271,7 +276,8 @@ impl Claimant {
         self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a sign of life until the time for it is over.
+    /// Watches a claim for the rest of the watch period. Returns false if a heartbeat arrives or the sweep is
+    /// stopped.
     fn stays_silent(&self, path: &Path, first: Heartbeat) -> bool {
         loop {
             let beat = Heartbeat::of(path);
@@ -286,12 +292,15 @@ impl Claimant {
     }
 }
 
-/// Makes the file of a claim, unless there is one. It is locked and names its holder when it gets its name: an empty
-/// one, left by a kill, would pass for that of a process on another machine.
+/// Creates a claim file, and fails if it exists.
+///
+/// The file is locked and written before it is renamed into place. Otherwise a kill could leave an empty file
+/// that looks like a claim from another machine.
 fn create_claim(folder: &Path, path: &Path, holder: &Holder) -> std::io::Result<File> {
     let create = |path: &Path| {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        // Whoever looks at it holds the lock for a moment. Without locks, the file's time decides.
+        // A process that inspects the file holds the lock only briefly. If locks are unsupported, heartbeats
+        // are used instead.
         let _ = file.lock();
         write_holder(&file, holder)?;
         Ok(file)
@@ -301,14 +310,15 @@ fn create_claim(folder: &Path, path: &Path, holder: &Holder) -> std::io::Result<
         draft.disable_cleanup(true);
         return Ok(file);
     }
-    // Either the name is taken, which `create` finds too, or the file system cannot rename so (NFS, FUSE). The draft is
-    // closed before it is removed, since NFS keeps an open file under another name.
+    // Either the name exists, which `create` also detects, or the file system lacks `RENAME_NOREPLACE` (NFS,
+    // FUSE). Close the draft before removing it, because NFS keeps a deleted open file under another name.
     drop(file);
     drop(draft);
     create(path)
 }
 
-/// Removes the drafts that killed processes have left. A process that lives does without its own.
+/// Removes drafts left by killed processes. A live process that loses its draft creates its claim file
+/// directly.
 fn remove_drafts(folder: &Path) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         if entry.file_name().as_encoded_bytes().starts_with(DRAFT.as_bytes()) {
@@ -317,13 +327,14 @@ fn remove_drafts(folder: &Path) {
     }
 }
 
-/// Writes a claim's text in one call, so that a kill leaves the old or the new one. The new one must not be shorter.
+/// Writes the holder in one system call, so that a kill leaves either the old or the new text. The new text
+/// must not be shorter.
 fn write_holder(file: &File, holder: &Holder) -> std::io::Result<()> {
     file.write_all_at(&serde_json::to_vec(holder)?, 0)?;
     file.sync_all()
 }
 
-/// Writes a file's first byte anew, so that it gets the time of its file system.
+/// Rewrites the file's first byte, so that the file system updates its modification time.
 fn renew(file: &File) -> std::io::Result<()> {
     let mut first = [0];
     file.read_exact_at(&mut first, 0)?;
@@ -345,8 +356,7 @@ impl Claim {
             while ended.recv_timeout(BEAT) == Err(RecvTimeoutError::Timeout) {
                 let _ = renew(&file);
                 if newest(&folder).is_ok_and(|newest| newest > Some(mine)) {
-                    let why =
-                        "another process has taken this point over, since this one gave no sign of life";
+                    let why = "another process has taken over this trial, because this process missed its heartbeats";
                     notify(format!("{}: {why}; stopping", folder.display()));
                     stop.say();
                     return;
@@ -356,16 +366,16 @@ impl Claim {
         Some((end, thread::spawn(beat)))
     }
 
-    /// Ends a point that is finished, or in which nothing was begun.
+    /// Deletes the claim of a trial that has finished or never started.
     pub(super) fn remove(self) {
         let _ = fs::remove_file(&self.path);
     }
 
-    /// Gives an unfinished point back; `why`: the failure, or nothing.
+    /// Releases an unfinished trial. `why` is the error message, or empty after an interruption.
     pub(super) fn give_back(mut self, why: &str) {
         self.fall_silent();
         self.holder.left = Some(why.to_owned());
-        // Where it cannot be written the lock ends with this process anyway.
+        // If the write fails, the lock is still released when this process exits.
         let _ = write_holder(&self.file, &self.holder);
     }
 
@@ -395,7 +405,7 @@ mod tests {
         process().take(folder).unwrap().ok()
     }
 
-    /// The file of a process on another machine that gave its last sign of life so long ago.
+    /// Writes a claim from another machine whose last heartbeat was `silence` ago.
     fn elsewhere(folder: &Path, silence: Duration) -> (PathBuf, Holder) {
         let path = path_of(folder, 4);
         let other = Holder { machine: "node-7".into(), boot: "b".into(), process: 9, left: None };
@@ -418,7 +428,7 @@ mod tests {
         assert!(matches!(state_of(folder), ClaimState::Failed { why, .. } if why == "no memory"));
         taken(folder).unwrap().give_back("");
         assert_eq!(state_of(folder), ClaimState::Free);
-        // A process that dies gives nothing back, but its lock ends.
+        // A process that dies does not release its claim, but its lock is dropped.
         drop(taken(folder).unwrap());
         let last = taken(folder).unwrap();
         assert_eq!(fs::read_dir(folder).unwrap().count(), 1, "older files are gone");
@@ -468,7 +478,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let point = parent.path().join("lr=9");
         let early = Claimant::new(Some(parent.path()), Stop::default(), drop);
-        // Times of files are as coarse as the clock's ticks.
+        // File times only advance once per clock tick.
         let tick = || {
             let now = time_in(parent.path()).unwrap();
             while time_in(parent.path()).unwrap() == now {}

@@ -1,5 +1,5 @@
-//! Clients in the summary of a point: how the final model does for each, by the names that the data have, after
-//! fine-tuning, and for clients that never took part.
+//! Per-client results in a trial's summary: the final model's metrics for each named client, after
+//! fine-tuning, and for unseen clients.
 
 use crate::trial_files::{TUNED, UNSEEN, UNSEEN_TUNED};
 use page::table;
@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use simulation::{evaluation::Spread, training::ClientAtEnd};
 use std::collections::BTreeMap;
 
-/// Most clients of which each has a line.
+/// Maximum number of clients that are listed individually.
 const SHOWN: usize = 20;
 
-/// Adds what is known of clients.
+/// Adds the per-client results and their aggregates to `summary`.
 pub(super) fn add_to(summary: &mut Value, clients: &[ClientAtEnd]) {
     if clients.is_empty() {
         return;
@@ -32,7 +32,7 @@ pub(super) fn add_to(summary: &mut Value, clients: &[ClientAtEnd]) {
     }
 }
 
-/// Lines for people.
+/// Formats the per-client results in `summary` as label and value pairs.
 pub fn lines(summary: &Value) -> Vec<(String, String)> {
     let percent = |key: &str| summary[key].as_f64().map(table::percent);
     let mut lines = Vec::new();
@@ -51,7 +51,7 @@ pub fn lines(summary: &Value) -> Vec<(String, String)> {
     lines
 }
 
-/// A client that the data have a name for.
+/// Formats the result of a client that has a name in the data set.
 fn line(client: &ClientAtEnd) -> String {
     let ClientAtEnd { client: name, examples, held_out, metrics, .. } = client;
     let accuracy = metrics.get("accuracy").map(|share| format!("accuracy {}", table::percent(*share)));

@@ -1,4 +1,5 @@
-//! The data of simulations and evaluations: found, loaded once, shared by all points.
+//! Finds and loads the data sets for simulations and evaluations. Each is loaded once and shared by all
+//! trials.
 
 use crate::{ExperimentError, FailureKind, Notify};
 use data::{self, Both, Dataset, Source, Split, TableKeys};
@@ -12,7 +13,7 @@ use std::{
     str::FromStr,
 };
 
-/// `--data PATH` or `--data NAME=PATH`.
+/// A parsed `--data PATH` or `--data NAME=PATH` argument.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataArg {
     name: Option<String>,
@@ -41,21 +42,22 @@ impl FromStr for DataArg {
     }
 }
 
-/// Data set, characters in a sequence, seed of drawn digits, schema and size that the run gives.
+/// Cache key: data set name, sequence length, seed of generated digits, and the run's schema and size
+/// settings.
 type Key = (String, usize, u64, String);
 
-/// A data set as a run has it.
+/// A data set loaded with a run's settings.
 #[derive(Debug, Clone)]
 pub struct Loaded {
     /// Training examples.
     pub train: Dataset,
     /// Held-out examples.
     pub test: Dataset,
-    /// Digest of files, which may change under a folder of results; nothing for what is drawn.
+    /// Digest of the data, used to detect changes when a trial is resumed. `None` for generated data.
     pub digest: Option<String>,
 }
 
-/// Data sets by the name that runs have for them.
+/// Loads and caches data sets by the names used in run files.
 #[derive(Debug)]
 pub struct Library {
     places: Vec<DataArg>,
@@ -66,7 +68,8 @@ pub struct Library {
 }
 
 impl Library {
-    /// `examples`: how many digits are drawn; `keys`: what is decided about tables.
+    /// Creates an empty cache. `examples` is the number of digits to generate, and `keys` holds the settings
+    /// for tabular data.
     pub fn new(places: &[DataArg], examples: u32, keys: TableKeys, notify: Notify) -> Self {
         Self { places: places.to_vec(), examples, keys, notify, loaded: BTreeMap::new() }
     }
@@ -86,7 +89,8 @@ impl Library {
             return Ok(source.with_keys(&self.keys));
         }
         if name == "digits" {
-            // Digits are drawn as by the demo; with a division that stays they stay, too.
+            // Generate digits as the demo does. They depend on the partition seed, so fixing that seed also
+            // fixes the data.
             let train = self.examples as usize;
             let test = (train / 5).clamp(10, 2_000);
             return Ok(Source::Digits { train, test, seed: spec.division_seed() });
@@ -118,27 +122,29 @@ impl Library {
                 Content::Table(_) | Content::Images(_) => "means and deviations are measured on the data",
             };
             (self.notify)(format!(
-                "warning: {what}, which the run's promise does not cover; `[data.schema]` in the run file gives them"
+                "warning: {what}, which the run's privacy guarantee does not cover; set `[data.schema]` in the run file instead"
             ));
         }
         let digest = (!drawn).then(|| format!("{}{}", train.digest(), test.digest()));
         let loaded = Loaded { train, test, digest };
         if drawn {
-            // One for each seed of a sweep would fill the memory.
+            // Keep only the latest generated set, because one set per seed could exhaust memory.
             self.loaded.retain(|(name, ..), _| *name != key.0);
         }
         self.loaded.insert(key, loaded.clone());
         Ok(loaded)
     }
 
-    /// Loads what a model is judged on: all rows of a new table; of the one that it was trained on, and of other data,
-    /// the held-out split. `held_out`: of every table.
+    /// Loads the evaluation data for a model.
+    ///
+    /// For a table that the model was not trained on, this is every row, unless `held_out` is true. In all
+    /// other cases it is the held-out split.
     pub fn judged(&self, spec: &RunSpec, held_out: bool) -> Result<Dataset, ExperimentError> {
         let source = self.source(spec)?;
         let source = match (&source, &spec.data.schema) {
             (Source::Table(table), None) => {
                 (self.notify)(
-                    "warning: this model does not say how its inputs were scaled; the file's own scale is used".to_owned(),
+                    "warning: this model does not record how its inputs were scaled; the file's own scale is used".to_owned(),
                 );
                 data::detect_plain(&table.path).map_err(|error| unreadable(spec, &error))?
             }

@@ -1,5 +1,8 @@
-//! `starling simulate --forget`: how much of a client methods of "unlearning" leave in a model, on somebody's own task.
-//! The simulation runs with the client and without it, and the method has to stand beside the second.
+//! The client unlearning experiment behind `starling simulate --forget`.
+//!
+//! It measures how much of a client's influence remains after unlearning, on the user's own task. The
+//! simulation runs with and without the client, and the unlearned model is compared with the model trained
+//! without it.
 
 use super::{
     Library, SweepHost, SweepOptions,
@@ -16,34 +19,36 @@ use simulation::{
 };
 use std::{path::Path, sync::Arc};
 
-/// Way to take a client out of a model.
+/// Method for removing a client's influence from a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnlearningMethod {
-    /// Trains again without the client.
+    /// Retrains from scratch without the client.
     Again,
-    /// Goes uphill on the client's data.
+    /// Runs gradient ascent on the client's data.
     Uphill,
-    /// Goes uphill across the directions of the others' inputs (Li et al. 2023); for `linear` and `mlp`.
+    /// Runs gradient ascent orthogonal to the other clients' input subspace (Li et al. 2023). Supports
+    /// `linear` and `mlp`.
     Subspace,
 }
 
 /// Options of the unlearning experiment.
 #[derive(Debug, Clone)]
 pub struct UnlearningOptions {
-    /// How the client is taken out of the model that it has helped to train.
+    /// The unlearning method.
     pub method: UnlearningMethod,
-    /// Steps uphill.
+    /// Number of gradient ascent steps.
     pub steps: u32,
-    /// Share of the others' inputs that the subspace method spares, below 1.
+    /// Fraction of the energy of the other clients' inputs that the subspace method protects. Must be
+    /// below 1.
     pub energy: f64,
-    /// Rounds of the others alone, after the client has left: the model is judged before and after them.
+    /// Number of extra rounds with only the remaining clients. The model is evaluated before and after them.
     pub more: Option<u64>,
 }
 
-/// Norm to which the gradient of a step uphill is shortened.
+/// Clipping norm for gradient ascent.
 const CLIP: f64 = 1.0;
 
-/// A model in the table.
+/// Results for one of the compared models.
 #[derive(Debug)]
 pub struct Row {
     /// Description of how the model was obtained.
@@ -52,7 +57,7 @@ pub struct Row {
     pub known: Knowledge,
 }
 
-/// Runs both simulations, takes the client out, and compares.
+/// Trains with and without `client`, applies the unlearning method and evaluates each model.
 pub fn main(
     client: &str,
     unlearning: &UnlearningOptions,
@@ -72,7 +77,7 @@ pub fn main(
     let model = model.with_threads(options.threads);
     if model.predicts_numbers() {
         return Err(ExperimentError::usage(
-            "--forget: right predictions are compared, and this run predicts a number",
+            "--forget: only classification is supported, and this run predicts a number",
         ));
     }
     if unlearning.method == UnlearningMethod::Subspace {
@@ -98,7 +103,7 @@ pub fn main(
             weights: Some(Arc::new(w.clone())),
             ..point.clone()
         }));
-        // The first two are finished.
+        // The first two trials have already finished and are not rerun.
         let later = simulated(&points, &model, options, host)?.split_off(2);
         let name = format!("… and {rounds} more rounds without it");
         let pairs = models.into_iter().zip(later);
@@ -112,7 +117,7 @@ pub fn main(
     models.into_iter().map(judged).collect()
 }
 
-/// Runs the points, or what is missing of them, and gives their models.
+/// Runs or resumes the trials and returns their final weights.
 fn simulated(
     points: &[Point],
     model: &Model,
@@ -124,13 +129,16 @@ fn simulated(
     if outcome.elsewhere > 0 {
         return Err(ExperimentError::new(
             FailureKind::Create,
-            format!("{}: another process simulates here; wait until it has ended", options.out.display()),
+            format!(
+                "{}: another process is using this folder; wait until it has finished",
+                options.out.display()
+            ),
         ));
     }
     (0..points.len()).map(|at| read(model, &options.folder(points, at))).collect()
 }
 
-/// The run that goes on for so many rounds, with the last round's learning rate and mini-batch.
+/// Returns a specification for `rounds` more rounds at the last round's learning rate and batch size.
 fn further(spec: &RunSpec, rounds: u64) -> RunSpec {
     let last = spec.rounds.saturating_sub(1);
     let lr = spec.lr(last);
@@ -146,38 +154,34 @@ fn refused<T>(why: &str) -> Result<T, ExperimentError> {
     Err(ExperimentError::usage(format!("--forget: {why}")))
 }
 
-/// The one setting; refuses what cannot be compared.
+/// Returns the only trial of `sweep`. Fails if the run does not support the unlearning experiment.
 fn checked(sweep: &Sweep) -> Result<&Point, ExperimentError> {
     let [point] = sweep.points.as_slice() else {
-        return refused("one setting with one seed is compared, and this is a sweep");
+        return refused("expected one setting with one seed, but this is a sweep");
     };
     if point.spec.mode == Mode::Decentralised {
-        return refused("peers have no older model in common; expected a federated run");
+        return refused("peers have no global model; expected a federated run");
     }
     if point.spec.privacy.is_some() {
-        return refused(
-            "nobody has paid for steps on one client's data in a private run; leave `[privacy]` out",
-        );
+        return refused("the privacy budget does not cover steps on one client's data; remove `[privacy]`");
     }
     if point.spec.external().is_some() {
-        return refused(
-            "this program does not have the network of a model of your own; choose a built-in one",
-        );
+        return refused("custom models are not supported; choose a built-in model");
     }
     if point.spec.provider().is_some() {
         return refused(
-            "a model that only answers would have to be asked for every record; choose a built-in one",
+            "a black-box model would have to be queried for every record; choose a built-in model",
         );
     }
     Ok(point)
 }
 
-/// A client's number, by its name in the run or in the data.
+/// Finds a client's index from its name in the run or in the data set.
 fn number_of(client: &str, point: &Point, shares: &Shares) -> Result<usize, ExperimentError> {
     let clients = shares.clients();
     let is_it = |index: &usize| client_name(*index) == client || shares.names(*index) == [client];
     match (0..clients).find(is_it) {
-        Some(_) if clients < 2 => refused("nobody would be left to train"),
+        Some(_) if clients < 2 => refused("no client would be left to train"),
         Some(_) if point.spec.cohort.min_updates >= clients => refused(&format!(
             "each round needs {} updates (`cohort.min_updates`), and without `{client}` there are {} clients; set a \
              smaller number",
@@ -193,7 +197,7 @@ fn number_of(client: &str, point: &Point, shares: &Shares) -> Result<usize, Expe
     }
 }
 
-/// The model of a finished point.
+/// Reads the weights of a finished trial.
 fn read(model: &Model, folder: &Path) -> Result<Vec<f32>, ExperimentError> {
     let file = folder.join("model.safetensors");
     let damaged = |error: &dyn std::fmt::Display| {
@@ -203,7 +207,8 @@ fn read(model: &Model, folder: &Path) -> Result<Vec<f32>, ExperimentError> {
     load_safetensors(model, &bytes).map_err(|error| damaged(&error))
 }
 
-/// The model that the method makes, and its name; training again has its row anyway.
+/// Applies the unlearning method, and returns a description and the new weights. Returns `None` for
+/// retraining, which is always reported.
 fn taken_out(
     leaving: &Leaving<'_>,
     point: &Point,
@@ -235,7 +240,7 @@ mod tests {
         let asked =
             "estimate={}\n[model]\nkind='black-box'\nprovider='ward'\nclasses=10\nprompt={kind='frame'}\n";
         for (rest, want) in
-            [("[model]\nkind='linear'\n", None), (asked, Some("would have to be asked for every record"))]
+            [("[model]\nkind='linear'\n", None), (asked, Some("would have to be queried for every record"))]
         {
             let text = format!("name='a'\nrounds=2\n[data]\nname='d'\n[local]\nsteps=5\n{rest}");
             let spec = RunSpec::from_toml(&text).unwrap();

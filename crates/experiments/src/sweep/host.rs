@@ -44,7 +44,7 @@ pub trait TrialProgress {
 /// Creates the progress display for a trial of `rounds` rounds. With `quiet`, the display is hidden.
 pub type ProgressFactory = fn(rounds: u64, quiet: bool) -> Box<dyn TrialProgress>;
 
-/// Whoever answers, and which one it is.
+/// A black-box model and its version.
 #[derive(Debug, Clone)]
 pub struct Respondent {
     /// The model that answers queries.

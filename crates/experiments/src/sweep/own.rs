@@ -1,4 +1,4 @@
-//! Models of one's own in simulations: `--model COMMAND`, or the process that has started this one.
+//! Connects simulations to custom models, which are served by `--model COMMAND` or by the parent process.
 
 use super::{SweepHost, SweepOptions, plan::Point, point::Examples};
 use crate::{ExperimentError, FailureKind};
@@ -9,12 +9,12 @@ use training::{
     objective::{Command, ObjectiveTrainer, Process},
 };
 
-/// Whether the process that started this one answers for the models of all points, one question at a time.
+/// Returns true if the parent process serves the model for all trials. It handles one request at a time.
 pub(super) fn is_shared(points: &[Point], options: &SweepOptions) -> bool {
     options.model.is_none() && points.iter().any(|point| point.spec.external().is_some())
 }
 
-/// Starts the processes for one point, and asks what the model is made of.
+/// Starts the model processes for one trial and queries the model's structure.
 pub(super) fn open(
     point: &Point,
     options: &SweepOptions,
@@ -37,7 +37,7 @@ pub(super) fn open(
     } else {
         let parent = host.parent_socket()?.ok_or_else(|| {
             ExperimentError::usage(format!(
-                "`{model}` is a model of one's own: give the program that answers for it, e.g. --model \
+                "`{model}` is a custom model: give the command that serves it, e.g. --model \
                  \"python client.py\""
             ))
         })?;

@@ -1,4 +1,4 @@
-//! A point without a coordinator: simulated peers, and what they leave behind.
+//! Runs a decentralised trial with simulated peers and writes its result files.
 
 use super::{
     plan::Point,
@@ -14,7 +14,7 @@ use simulation::{
 };
 use std::time::Instant;
 
-/// Runs a point without a coordinator and writes its results; gives its summary.
+/// Runs a decentralised trial, writes its results and returns its summary.
 pub(super) fn run(point: &Point, setup: &Setup, how: &How) -> Result<Value, ExperimentError> {
     let began = Instant::now();
     let mut board = (how.progress)(setup.spec.rounds, how.quiet);
@@ -45,7 +45,7 @@ fn results(
     storage::write_file(&path("model.safetensors"), &outcome.model)?;
     let metrics: Vec<Metrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
     let title = if point.name.is_empty() { &point.spec.name } else { &point.name };
-    // A run of a bare vector has nothing to draw.
+    // The `flat` model has no metrics to plot.
     let plot = plot::svg(title, &metrics).ok();
     if let Some(plot) = &plot {
         storage::write_file(&path("plot.svg"), plot.as_bytes())?;

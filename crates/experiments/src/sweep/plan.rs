@@ -1,5 +1,5 @@
-//! Turns a run file, its [simulation] and [sweep] tables and the flags into the points of a sweep. Every
-//! point is checked before the first one runs.
+//! Expands a run file, its `[simulation]` and `[sweep]` tables and the command-line flags into trials. Every
+//! trial is validated before the first one runs.
 
 use super::settings::{FolderNames, SETTINGS, lay_over};
 use crate::{ExperimentError, rule::OwnRules};
@@ -9,42 +9,42 @@ use std::{collections::BTreeSet, path::Path, str::FromStr, sync::Arc};
 use toml::{Table, Value};
 use training::objective::Command;
 
-/// Points that a sweep may have.
+/// Maximum number of trials in a sweep.
 const MOST: usize = 10_000;
 
-/// `--set KEY=VALUE,…`
+/// A parsed `--set KEY=VALUE,…` argument: a key path and the values to try.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Set {
     path: Vec<String>,
     values: Vec<Value>,
 }
 
-/// `--seeds`
+/// A parsed `--seeds` argument.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seeds(Vec<u64>);
 
-/// One setting of everything.
+/// One trial of a sweep: a run with a single value for every setting.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Point {
-    /// Name that tells it from the others; also its folder's.
+    /// Unique name of the trial, which is also its folder name.
     pub name: String,
-    /// Label of its settings as it was typed, where the name has another spelling of it.
+    /// The label as the user wrote it, if the name had to spell it differently.
     pub(super) label: Option<String>,
-    /// The run.
+    /// The run specification.
     pub spec: RunSpec,
-    /// Number of clients; `None`: as many as the data name.
+    /// Number of clients. `None` uses the clients that the data set defines.
     pub clients: Option<usize>,
-    /// Client that never takes part, by its number from 0.
+    /// Zero-based index of a client that is excluded from training.
     pub(super) absent: Option<usize>,
-    /// Weights of a model that is trained further.
+    /// Initial weights, if an existing model is trained further.
     pub(super) weights: Option<Arc<Vec<f32>>>,
-    /// Process that computes the server's step, where no formula says it.
+    /// Command that computes the server step of a custom algorithm in a subprocess.
     pub(super) beside: Option<Command>,
-    /// Marks a run whose real workers would send coarser integers than simulated ones.
+    /// True if real workers would use narrower integers for secure aggregation than the simulation does.
     pub has_narrow_sums: bool,
 }
 
-/// Every point, in order.
+/// A validated list of trials.
 #[derive(Debug)]
 pub struct Sweep {
     /// The trials, in the order of the run file.
@@ -52,7 +52,7 @@ pub struct Sweep {
 }
 
 impl Point {
-    /// Number of clients on these examples.
+    /// Returns the number of clients for this training set.
     pub(super) fn clients_of(&self, train: &Dataset) -> Result<usize, ExperimentError> {
         if let Some(clients) = self.clients {
             return Ok(clients);
@@ -65,7 +65,7 @@ impl Point {
 
 const HOW_MANY: &str = "how many clients? Give --clients, or `clients` under [simulation]";
 
-/// Whether the data, or the file that divides them, can tell how many clients there are.
+/// Returns true if the data set or its partition file determines the number of clients.
 fn names_clients(spec: &RunSpec) -> bool {
     let division = spec.data.partition.as_ref();
     let named = matches!(division, Some(PartitionSpec::Natural {} | PartitionSpec::File { .. }));
@@ -132,26 +132,26 @@ fn split(text: &str) -> Vec<&str> {
     parts
 }
 
-/// A TOML value; what is none is a string.
+/// Parses a TOML value. Text that is not valid TOML becomes a string.
 fn value(text: &str) -> Value {
     let text = text.trim();
     let parsed = format!("x = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("x"));
     parsed.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
-/// Puts a value at a path, making tables on the way.
+/// Inserts a value at a key path, creating intermediate tables as needed.
 fn put(table: &mut Table, path: &[String], value: Value) -> Result<(), String> {
     let (last, above) = path.split_last().ok_or("an empty key path")?;
     let mut at = table;
     for part in above {
         let next = at.entry(part.clone()).or_insert_with(|| Value::Table(Table::new()));
-        at = next.as_table_mut().ok_or_else(|| format!("`{}`: `{part}` is no table", path.join(".")))?;
+        at = next.as_table_mut().ok_or_else(|| format!("`{}`: `{part}` is not a table", path.join(".")))?;
     }
     at.insert(last.clone(), value);
     Ok(())
 }
 
-/// The lists of a [sweep] table, whether its keys are quoted paths or nested tables.
+/// Collects the value lists of a `[sweep]` table. Keys may be quoted paths or nested tables.
 fn axes(table: Table, above: &[String], out: &mut Vec<Set>) -> Result<(), String> {
     for (key, inner) in table {
         let mut path = above.to_vec();
@@ -166,7 +166,7 @@ fn axes(table: Table, above: &[String], out: &mut Vec<Set>) -> Result<(), String
 }
 
 impl Sweep {
-    /// Reads the file's text; flags win over it.
+    /// Expands the text of a run file into trials. Command-line values override those in the file.
     pub fn read(
         text: &str,
         sets: &[Set],
@@ -201,11 +201,12 @@ impl Sweep {
             simulation.insert("clients".into(), Value::Integer(clients as i64));
         }
         base.insert("simulation".into(), Value::Table(simulation));
-        // Settings that are compared stand first: of a sweep that is cut off some are there for all values.
+        // Put `settings` first, so that an interrupted sweep has complete results for some of the compared
+        // settings.
         varied.sort_by_key(|set| set.path != [SETTINGS]);
         let count = varied.iter().try_fold(1_usize, |product, set| product.checked_mul(set.values.len()));
         if count.is_none_or(|count| count > MOST) {
-            return Err(format!("sweep: more than {MOST} points"));
+            return Err(format!("sweep: more than {MOST} trials"));
         }
         let mut points = vec![Draft { table: base, names: Vec::new(), label: None }];
         for set in &varied {
@@ -215,19 +216,20 @@ impl Sweep {
         let points: Vec<Point> = finished.collect::<Result<_, _>>()?;
         let names: BTreeSet<&str> = points.iter().map(|point| point.name.as_str()).collect();
         if names.len() < points.len() {
-            return Err("sweep: two points have the same values".into());
+            return Err("sweep: two trials have the same values".into());
         }
         Ok(Self { points })
     }
 
-    /// Points in the order in which they are run: all settings with one seed, then with the next.
+    /// Returns trial indices in execution order: all settings with the first seed, then all with the next.
     pub fn order(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.points.len()).collect();
         order.sort_by_key(|at| self.points[*at].spec.seed);
         order
     }
 
-    /// Places in that order, from 0, of the points that are named, or have these numbers from 1; all without any.
+    /// Returns the zero-based positions, in execution order, of the trials that `only` selects by name or
+    /// one-based number. An empty list selects all trials.
     pub fn chosen(&self, only: &[String]) -> Result<Vec<usize>, ExperimentError> {
         let order = self.order();
         if only.is_empty() {
@@ -238,7 +240,7 @@ impl Sweep {
             let named = || order.iter().position(|at| self.points[*at].name == *wanted);
             number.map(|number: usize| number - 1).or_else(named).ok_or_else(|| {
                 let text = format!(
-                    "--only {wanted}: no such point, expected 1 to {} or a name of `--list`",
+                    "--only {wanted}: no such trial, expected 1 to {} or a name from `--list`",
                     order.len()
                 );
                 ExperimentError::usage(text)
@@ -248,7 +250,7 @@ impl Sweep {
         Ok(places?.into_iter().collect())
     }
 
-    /// Looks for files that divide the data beside the run file, where they are not in the working folder.
+    /// Resolves partition files relative to the run file if they are not found in the working directory.
     pub fn look_beside(&mut self, run_file: &Path) {
         let Some(folder) = run_file.parent() else { return };
         for point in &mut self.points {
@@ -275,11 +277,11 @@ fn seeds_of(value: &Value) -> Result<Seeds, String> {
     }
 }
 
-/// A point to which some of the sweep's values were given.
+/// A partially expanded trial.
 #[derive(Clone)]
 struct Draft {
     table: Table,
-    /// Parts of the point's name.
+    /// Parts of the trial's name.
     names: Vec<String>,
     label: Option<String>,
 }
@@ -307,7 +309,8 @@ fn vary(points: Vec<Draft>, set: &Set) -> Result<Vec<Draft>, String> {
     Ok(out)
 }
 
-/// `lr=0.1`; a table goes by its kind where that tells it from the others.
+/// Builds one part of a trial name, such as `lr=0.1`. A table value is named by its `kind`, with a number if
+/// that is ambiguous.
 fn label(set: &Set, number: usize) -> String {
     let key = match set.path.as_slice() {
         [.., above, last] if last == "kind" => above,
@@ -332,7 +335,7 @@ fn label(set: &Set, number: usize) -> String {
 fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
     let Draft { mut table, names, label } = draft;
     let name = names.join(",");
-    let at = |problem: String| if name.is_empty() { problem } else { format!("point {name}: {problem}") };
+    let at = |problem: String| if name.is_empty() { problem } else { format!("trial {name}: {problem}") };
     let Some(Value::Table(mut simulation)) = table.remove("simulation") else {
         return Err("simulation: expected a table".into());
     };
@@ -344,8 +347,8 @@ fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
     rules.fill_in(&mut table).map_err(|failure| at(failure.message))?;
     let text = toml::to_string(&table).map_err(|error| at(error.to_string()))?;
     let mut spec = RunSpec::from_toml(&text).map_err(|error| at(without_line_number(&error.to_string())))?;
-    // Masks change no model, and a simulation has nobody to hide from. With compression the section stays: it makes all
-    // clients of a round keep the same places.
+    // Masking does not change the model, so simulations skip it. With compression, `[secure]` is kept,
+    // because it makes all clients of a round select the same indices.
     let has_narrow_sums = spec.has_narrow_sums() && !spec.has_private_sum();
     if spec.compression.is_none() {
         spec.secure = None;
@@ -364,7 +367,8 @@ fn finish(draft: Draft, rules: &mut OwnRules) -> Result<Point, String> {
     Ok(Point { name, label, spec, clients, absent: None, weights: None, beside, has_narrow_sums })
 }
 
-/// A parser's message with the line that it quotes, but not its number: that is one of a text that nobody has typed.
+/// Removes the line number from a parser error and keeps the quoted line. The number refers to generated
+/// text, not to the user's file.
 fn without_line_number(message: &str) -> String {
     let lines: Vec<&str> = message.lines().map(str::trim).collect();
     match lines[..] {
@@ -442,7 +446,7 @@ mod tests {
         assert_eq!(points.len(), 12);
         let third = points.iter().find(|point| point.name == "algorithm=fedprox-3,alpha=1,seed=4").unwrap();
         assert_eq!(third.spec.algorithm.params["prox"], serde_json::json!(0.3));
-        // Flags win.
+        // Command-line values override the file.
         let points = read(extra, &["data.partition.alpha=7"], Some("9")).unwrap();
         assert_eq!(names(&points), ["algorithm=fedavg", "algorithm=fedprox-2", "algorithm=fedprox-3"]);
         assert_eq!(points[0].spec.seed, 9);
@@ -462,7 +466,7 @@ mod tests {
             ("", vec!["algorithm.kind=fedavg,scafold"], "point algorithm=scafold: algorithm.kind"),
             ("", vec!["algorithm.prox=1"], "`[algorithm]`: missing field `kind`"),
             ("[sweep]\nsettings = [{label='α'}, {label='β'}, {label='α'}]", vec![], "same values"),
-            ("", vec!["rounds.x=1"], "`rounds` is no table"),
+            ("", vec!["rounds.x=1"], "`rounds` is not a table"),
             ("client = 3", vec![], "unknown key `client`"),
             ("seeds = [-1]", vec![], "simulation.seeds"),
             ("[sweep]\nrounds = 3", vec![], "sweep: `rounds`: expected a list"),

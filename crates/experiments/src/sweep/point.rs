@@ -1,4 +1,4 @@
-//! One point: its folder, its run, its results.
+//! Runs one trial: prepares its folder, simulates it and writes its results.
 
 use super::{ProgressFactory, Respondent, claims::is_claim, clients, peers, plan::Point};
 use crate::{
@@ -31,7 +31,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How points are run; changes no result.
+/// Resource and reporting settings for running a trial.
 #[derive(Debug, Clone)]
 pub(super) struct How {
     pub(super) threads: usize,
@@ -45,24 +45,24 @@ pub(super) struct How {
     pub(super) progress: ProgressFactory,
 }
 
-/// Examples that a point trains and is judged on, and the trainer of a model of somebody's own.
+/// Training and evaluation data of a trial, with its custom or black-box model if it has one.
 #[derive(Debug, Clone)]
 pub(super) struct Examples {
     pub(super) train: Dataset,
     pub(super) test: Dataset,
-    /// Clients among whom they are divided.
+    /// Number of clients across which the data is partitioned.
     pub(super) clients: usize,
-    /// Digest of the files that they were read from.
+    /// Digest of the source data files.
     pub(super) digest: Option<String>,
     pub(super) own: Option<Arc<(OwnModels, OwnModel)>>,
-    /// Whoever answers for a model that is asked.
+    /// The black-box model, if the run queries one.
     pub(super) answers: Option<Respondent>,
 }
 
-/// Advice after the failure of a file.
-const GO_ON: &str = "once that is mended, give the same command to go on";
+/// Advice appended to file errors.
+const GO_ON: &str = "once that is fixed, run the same command to resume";
 
-/// Runs a point, or what is missing of it; gives its summary.
+/// Runs or resumes a trial and returns its summary.
 pub(super) fn run(
     point: &Point,
     folder: &Path,
@@ -97,11 +97,11 @@ pub(super) fn run(
         identity["division"] = json!(digest);
     }
     if let Some(summary) = claim(folder, &identity)? {
-        // A kill after the summary leaves the state.
+        // A process that was killed just after writing the summary leaves its state behind.
         remove_state(folder, how.notify);
         return Ok(summary);
     }
-    // A failure is harmless: nobody reads half-written files.
+    // Ignore errors, because partial files are never read.
     let _ = files::remove_partial(folder);
     let names = train.schema().map(Schema::classes).unwrap_or_default();
     let setup = Setup {
@@ -109,7 +109,8 @@ pub(super) fn run(
         clients,
         train,
         test: Some(test),
-        // One more than processes: one client trains while the last one's update is finished.
+        // Use one more thread than there are processes, so that a client can train while the previous update
+        // is being finished.
         threads: own.as_ref().map_or(how.threads, |own| how.threads.min(own.0.processes()) + 1),
         folder: folder.to_owned(),
         placement: how.placement.clone(),
@@ -125,7 +126,7 @@ pub(super) fn run(
     Ok(summary)
 }
 
-/// Runs a point to its end and writes its results, the summary last. `names`: those of the classes.
+/// Runs a trial to completion and writes its results, with the summary last. `names` holds the class names.
 fn finish(point: &Point, setup: &Setup, names: &[String], how: &How) -> Result<Value, ExperimentError> {
     let summary = match point.spec.mode {
         Mode::Decentralised => peers::run(point, setup, how)?,
@@ -135,31 +136,32 @@ fn finish(point: &Point, setup: &Setup, names: &[String], how: &How) -> Result<V
     Ok(summary)
 }
 
-/// Adds the advice to repeat the command if a file of an unfinished simulation has failed.
+/// Extends a write error of an unfinished simulation with the advice to rerun the command.
 fn advised(failure: ExperimentError, folder: &Path) -> ExperimentError {
     if failure.kind != FailureKind::Create || !is_unfinished(folder) {
         return failure;
     }
-    // The store names a vector by its digest, which does not tell what disk is full.
+    // Store errors name a vector only by its digest, so add the folder to show which disk is affected.
     let names_a_file = failure.message.contains(&folder.join("").display().to_string());
     let named = if names_a_file { failure.message } else { format!("{}: {failure}", folder.display()) };
     ExperimentError::new(FailureKind::Create, format!("{named}; {GO_ON}"))
 }
 
-/// Failure of a point's folder that cannot be written. Another folder is no way out of one that has checkpoints.
+/// Returns the error for an unwritable trial folder. Suggests another folder only if that would not abandon a
+/// started simulation.
 pub(super) fn unwritable(folder: &Path, error: &std::io::Error) -> ExperimentError {
     let advice = if is_unfinished(folder) { GO_ON } else { "choose another --out" };
     ExperimentError::new(FailureKind::Create, format!("{}: {error}; {advice}", folder.display()))
 }
 
-/// Removes the state of a point, which is finished whether or not that works.
+/// Removes the state of a finished trial. A failure only produces a warning.
 fn remove_state(folder: &Path, notify: Notify) {
     if let Err(error) = training::remove_state(folder) {
         notify(format!("{error}; the simulation is finished, and that folder may be deleted"));
     }
 }
 
-/// Runs a point with a coordinator and writes its results; gives its summary. `names`: those of the classes.
+/// Runs a federated trial, writes its results and returns its summary. `names` holds the class names.
 fn with_coordinator(
     point: &Point,
     setup: &Setup,
@@ -175,7 +177,7 @@ fn with_coordinator(
     Ok(summary)
 }
 
-/// Rates of each class at the end, if there are few.
+/// Returns the final per-class metrics, or nothing if there are too many classes.
 fn classes(outcome: &Outcome, names: &[String]) -> Vec<Class> {
     let Some(Evaluation { confusion: Some(confusion), auc, .. }) = &outcome.evaluation else {
         return Vec::new();
@@ -183,26 +185,27 @@ fn classes(outcome: &Outcome, names: &[String]) -> Vec<Class> {
     if auc.is_empty() { Vec::new() } else { by_class(confusion, names, auc) }
 }
 
-/// Gives a folder back in which nothing was simulated: with another run file it is free.
+/// Removes the identity file if nothing was simulated, so that another run file can use the folder.
 fn release(folder: &Path) {
     if files_of(folder).is_ok_and(|files| files == [POINT]) {
         let _ = std::fs::remove_file(folder.join(POINT));
     }
 }
 
-/// Whether a folder has nothing of a simulation.
+/// Returns true if the folder contains no simulation files.
 pub(super) fn is_unused(folder: &Path) -> bool {
     files_of(folder).is_ok_and(|files| files.is_empty())
 }
 
-/// Names in a folder, but for those that say who runs the point, and those of files that a kill left half written.
+/// Lists the file names in a folder, excluding claim files and partially written files.
 fn files_of(folder: &Path) -> std::io::Result<Vec<OsString>> {
     let names: Result<Vec<OsString>, _> =
         std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.file_name())).collect();
     Ok(names?.into_iter().filter(|name| !is_claim(name) && !files::is_partial(name)).collect())
 }
 
-/// Makes the folder this simulation's, or finds that it is; gives the summary of a finished one.
+/// Assigns the folder to this simulation, or checks that it already belongs to it. Returns the summary if the
+/// simulation has finished.
 fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, ExperimentError> {
     let refuse = |why: &str| {
         ExperimentError::new(
@@ -227,13 +230,14 @@ fn claim(folder: &Path, identity: &Value) -> Result<Option<Value>, ExperimentErr
     let mut identity = identity.clone();
     for key in ["data", "context", "division", "label"] {
         if known.get(key).is_none() {
-            // Folders of earlier programs do not say the label, or what was in the files; tables they read in another way.
+            // Older versions did not record these keys. The `table` key is not exempt, because those versions
+            // read tables differently.
             identity.as_object_mut().and_then(|identity| identity.remove(key));
         }
     }
     if known != identity {
         return Err(refuse(
-            "holds a simulation with other settings or other data (delete it to run this point anew)",
+            "holds a simulation with other settings or other data (delete it to rerun this trial)",
         ));
     }
     let summary = folder.join(SUMMARY);
@@ -316,7 +320,7 @@ fn results(
     let best = best.transpose()?;
     let metrics: Vec<Metrics> = outcome.lines.iter().map(|line| line.metrics.clone()).collect();
     let title = if point.name.is_empty() { &point.spec.name } else { &point.name };
-    // A run of a bare vector has nothing to draw.
+    // The `flat` model has no metrics to plot.
     let plot = plot::svg(title, &metrics).ok();
     if let Some(plot) = &plot {
         storage::write_file(&path("plot.svg"), plot.as_bytes())?;
@@ -357,7 +361,7 @@ mod tests {
         let advice = || unwritable(folder.path(), &std::io::ErrorKind::StorageFull.into()).message;
         assert!(advice().ends_with("choose another --out"), "{}", advice());
         claim(folder.path(), &json!({"spec": 1})).unwrap();
-        assert!(advice().ends_with("give the same command to go on"), "{}", advice());
+        assert!(advice().ends_with("run the same command to resume"), "{}", advice());
     }
 
     #[test]

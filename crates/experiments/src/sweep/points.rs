@@ -1,5 +1,5 @@
-//! The points of a sweep: one after the other or side by side, until all are done or time is up. One that fails does not
-//! keep the others from running.
+//! Runs the trials of a sweep, sequentially or concurrently, until all have finished or the time limit is
+//! reached. A failed trial does not stop the others.
 
 use super::{
     Library, SweepHost, SweepOptions,
@@ -23,24 +23,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Outcome of the points.
+/// Result of running a sweep.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Folders of those that are finished, in the sweep's order.
+    /// Folders of the finished trials, in sweep order.
     pub folders: Vec<PathBuf>,
-    /// Points that are not finished: time was up, or a signal came.
+    /// Number of trials left unfinished because of the time limit or a signal.
     pub(super) left: usize,
-    /// Points that other processes run.
+    /// Number of trials that other processes are running.
     pub elsewhere: usize,
-    /// Points that failed while this process ran, here or in another one, and why.
+    /// Names and errors of the trials that failed while this process ran, including failures in other
+    /// processes.
     pub(super) failed: Vec<(String, ExperimentError)>,
-    /// The signal that came, if one did.
+    /// The signal that interrupted the sweep, if any.
     pub(super) interrupted: Option<&'static str>,
 }
 
 struct Work<'a> {
     points: &'a [Point],
-    /// Order in which they are run.
+    /// Trial indices in execution order.
     order: Vec<usize>,
     options: &'a SweepOptions,
     host: &'a dyn SweepHost,
@@ -54,25 +55,25 @@ struct Work<'a> {
 struct Done<'a> {
     finished: Vec<usize>,
     failed: Vec<(usize, ExperimentError)>,
-    /// Failure that ends the whole sweep.
+    /// An error that ends the whole sweep.
     failure: Option<ExperimentError>,
     report: &'a mut (dyn FnMut(&Value) -> Result<(), ExperimentError> + Send),
 }
 
-/// Outcome of an attempt to run a point.
+/// Result of an attempt to run a trial.
 enum Attempt {
     Finished(Value),
-    /// Another process runs the point.
+    /// Another process is running the trial.
     Elsewhere,
-    /// Another process ran it, and is watched.
+    /// Another process holds a stale claim, which is being watched.
     Silent,
 }
 
-/// Runs every point; `report` hears of each that is finished.
+/// Runs the selected trials and passes the summary of each finished trial to `report`.
 ///
 /// # Errors
-/// The failure of the only point, or the first one that concerns all: what is printed or written cannot be. Points that
-/// run beside it stop at their next round.
+/// Fails if the sweep's only trial fails, or if output cannot be printed or written. Concurrent trials then
+/// stop before their next round.
 pub fn run(
     sweep: &Sweep,
     options: &SweepOptions,
@@ -105,7 +106,7 @@ pub fn run(
     let told = Arc::clone(&interrupted);
     let notify = options.notify;
     host.on_signal(Box::new(move |why| {
-        notify(format!("{why}: stopping after the round that runs; once more: at once"));
+        notify(format!("{why}: stopping after the current round; repeat the signal to stop immediately"));
         let _ = told.set(why);
         stop.say();
     }))?;
@@ -159,7 +160,7 @@ impl Work<'_> {
             let mut done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
             let fatal = match attempt {
                 Ok(summary) => (done.report)(&summary).map(|()| done.finished.push(at)).err(),
-                // The point is counted among those that are not finished.
+                // The trial is counted as unfinished.
                 Err(failure) if failure.kind == FailureKind::Unfinished => None,
                 Err(failure) if failure.kind == FailureKind::Create || !self.is_sweep() => Some(failure),
                 Err(failure) => {
@@ -184,7 +185,7 @@ impl Work<'_> {
         self.turns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs a point, or what is missing of it, unless another process does.
+    /// Runs or resumes a trial, unless another process has claimed it.
     fn attempt(&self, place: usize) -> Result<Attempt, ExperimentError> {
         let folder = self.options.folder(self.points, self.order[place]);
         if folder.join(SUMMARY).exists() {
@@ -198,7 +199,7 @@ impl Work<'_> {
             }
             Err(ClaimState::Taken(holder)) if !self.is_sweep() => {
                 let text = format!(
-                    "{}: {holder} simulates here; wait until it has ended, or choose another --out",
+                    "{}: {holder} is using this folder; wait until it has finished, or choose another --out",
                     folder.display()
                 );
                 return Err(ExperimentError::new(FailureKind::Create, text));
@@ -213,7 +214,7 @@ impl Work<'_> {
         match &run {
             Ok(_) => claim.remove(),
             Err(failure) => {
-                // Other processes on a sweep need to know what failed, even if it was before anything was written.
+                // Keep the claim to report the failure to other processes, even if nothing else was written.
                 let is_news = self.is_sweep() && failure.kind != FailureKind::Unfinished;
                 let cannot_begin = failure.kind == FailureKind::Create && !is_unfinished(&folder);
                 if cannot_begin || (!is_news && point::is_unused(&folder)) {
@@ -262,12 +263,12 @@ impl Work<'_> {
     }
 }
 
-/// Fails if a point of a sweep failed, or is not finished.
+/// Fails if any trial failed or is unfinished.
 pub fn whole(outcome: &Outcome) -> Result<(), ExperimentError> {
     let Outcome { folders, left, elsewhere, failed, interrupted } = outcome;
     let total = folders.len() + left + elsewhere + failed.len();
     let sum = format!(
-        "{} of {total} points failed; the same command tries them once more:{}",
+        "{} of {total} trials failed; run the same command to retry them:{}",
         failed.len(),
         reasons(failed)
     );
@@ -279,9 +280,9 @@ pub fn whole(outcome: &Outcome) -> Result<(), ExperimentError> {
         let done = folders.len();
         let state = match total {
             1 => "the simulation is not finished".to_owned(),
-            _ => format!("{done} of {total} points are finished"),
+            _ => format!("{done} of {total} trials are finished"),
         };
-        let text = format!("{why}: {state}; give the same command to go on");
+        let text = format!("{why}: {state}; run the same command to resume");
         return Err(ExperimentError::new(
             code,
             if failed.is_empty() { text } else { format!("{text}\n{sum}") },
@@ -292,7 +293,7 @@ pub fn whole(outcome: &Outcome) -> Result<(), ExperimentError> {
     Err(ExperimentError::new(if is_one { *first } else { FailureKind::Failed }, sum))
 }
 
-/// Each reason, and below it the points that failed by it.
+/// Formats the failures, grouping trials that have the same error message.
 fn reasons(failed: &[(String, ExperimentError)]) -> String {
     let mut reasons: Vec<(&str, String)> = Vec::new();
     for (point, ExperimentError { message, .. }) in failed {

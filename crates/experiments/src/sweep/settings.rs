@@ -1,14 +1,14 @@
-//! Points of a sweep that differ in more than one key: `settings` under [sweep] is a list of tables, each laid over
-//! the run file, with an optional `label`.
+//! Trials that differ in more than one key. `settings` in `[sweep]` is a list of tables that override the run
+//! file, each with an optional `label`.
 
 use std::collections::BTreeMap;
 use toml::{Table, Value};
 
-/// The key under [sweep].
+/// The key in `[sweep]` that holds the list.
 pub(super) const SETTINGS: &str = "settings";
 const LABEL: &str = "label";
 
-/// Lays one of them over a run file; gives its label.
+/// Applies one entry of `settings` to a run file and returns the entry's label.
 pub(super) fn lay_over(table: &mut Table, settings: &Value, number: usize) -> Result<String, String> {
     let wrong = |what: &str| format!("sweep: `{SETTINGS}`, number {}: {what}", number + 1);
     let Value::Table(settings) = settings else { return Err(wrong("expected a table")) };
@@ -16,19 +16,19 @@ pub(super) fn lay_over(table: &mut Table, settings: &Value, number: usize) -> Re
     let label = match settings.remove(LABEL) {
         None => format!("{SETTINGS}={}", number + 1),
         Some(Value::String(label)) if !label.is_empty() => label,
-        Some(_) => return Err(wrong("`label`: expected a text")),
+        Some(_) => return Err(wrong("`label`: expected a string")),
     };
     merge(table, settings);
     Ok(label)
 }
 
-/// Labels as parts of folders' names, each with the first label that got it.
+/// Maps each folder name to the first label that produced it.
 #[derive(Debug, Default)]
 pub(super) struct FolderNames(BTreeMap<String, String>);
 
 impl FolderNames {
-    /// The name of a label. Labels that differ only in what a name cannot have, such as Greek letters, are told apart by
-    /// their numbers.
+    /// Returns the folder name for a label. Appends a number if labels differ only in replaced characters,
+    /// such as Greek letters.
     pub(super) fn of(&mut self, label: &str, number: usize) -> String {
         let clean = |c: char| if c.is_ascii_alphanumeric() || "._-=".contains(c) { c } else { '-' };
         let name: String = label.chars().map(clean).collect();
@@ -37,7 +37,8 @@ impl FolderNames {
     }
 }
 
-/// Tables are merged, but for those that name a kind: another kind has other keys.
+/// Merges tables recursively. A table with a `kind` replaces the old table, because each kind has its own
+/// keys.
 fn merge(into: &mut Table, from: Table) {
     for (key, value) in from {
         match (into.get_mut(&key), value) {

@@ -1,14 +1,15 @@
-//! Order in which a process comes to the points of a sweep. Those that other processes run are tried once more whenever a
-//! point has ended here: whoever has died leaves its point to the others. Points of processes that seem to be dead come
-//! last, since those are watched for a while.
+//! The order in which a process attempts the trials of a sweep.
+//!
+//! Trials claimed by other processes are retried whenever a local trial ends, in case their holder has died.
+//! Trials with stale claims come last, because those claims must be watched for a while.
 
 use std::collections::VecDeque;
 
-/// Points by their places in the order, from 0.
+/// A queue of trials, identified by their zero-based position in execution order.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     left: VecDeque<usize>,
-    /// Points that others run, and how many had ended here when that was seen.
+    /// Trials claimed by other processes, each with the value of `ended` when the claim was seen.
     elsewhere: Vec<(usize, usize)>,
     silent: VecDeque<usize>,
     ended: usize,
@@ -29,22 +30,22 @@ impl Turns {
         }
     }
 
-    /// Another process runs it.
+    /// Records that another process is running the trial.
     pub(super) fn is_elsewhere(&mut self, place: usize) {
         self.elsewhere.push((place, self.ended));
     }
 
-    /// Another process ran it, and seems to be dead.
+    /// Records that the trial has a stale claim.
     pub(super) fn is_silent(&mut self, place: usize) {
         self.silent.push_back(place);
     }
 
-    /// A point has ended here.
+    /// Records that a local trial has ended.
     pub(super) fn has_ended(&mut self) {
         self.ended += 1;
     }
 
-    /// Number of points that other processes run.
+    /// Returns the number of trials that other processes are running.
     pub(super) fn others(&self) -> usize {
         self.elsewhere.len()
     }

@@ -1,6 +1,7 @@
-//! Pages for a browser, rendered here: no script, nothing from elsewhere, and every text escaped by the
-//! template (maud), since names and reasons come from strangers. A page asks for itself again every few
-//! seconds while what it shows can change.
+//! Server-rendered HTML pages, with no scripts or external resources.
+//!
+//! The `maud` templates escape all text, because names and reasons are untrusted. Pages with changing content
+//! refresh every few seconds.
 
 mod peers;
 mod run;
@@ -14,7 +15,7 @@ pub use workers::workers;
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-/// Seconds between two looks at what can change.
+/// Page refresh interval, in seconds.
 const REFRESH_S: u32 = 5;
 
 const STYLE: &str = "
@@ -29,7 +30,7 @@ dl{display:grid;grid-template-columns:max-content 1fr;gap:.15rem 1rem;margin:0}d
 pre{overflow:auto;background:#f6f7f8;padding:.6rem;font-size:13px}
 ";
 
-/// A whole page.
+/// Wraps `body` in a complete HTML document.
 pub(crate) fn frame(title: &str, refresh: bool, body: &Markup) -> String {
     let page = html! {
         (DOCTYPE)
@@ -47,18 +48,18 @@ pub(crate) fn frame(title: &str, refresh: bool, body: &Markup) -> String {
     page.into_string()
 }
 
-/// A page that says what went wrong.
+/// Renders an error page.
 pub fn wrong(title: &str, why: &str) -> String {
-    frame(title, false, &html! { h1 { (title) } p { (why) } p { a href="/" { "to the start" } } })
+    frame(title, false, &html! { h1 { (title) } p { (why) } p { a href="/" { "Back to the overview" } } })
 }
 
-/// A bar that is filled to `done` of `due`.
+/// Renders a progress bar for `done` out of `due`.
 pub(crate) fn bar(done: u64, due: u64) -> Markup {
     let percent = (done as f64 / due.max(1) as f64 * 100.0).clamp(0.0, 100.0);
     html! { div class="bar" title=(format!("{done} of {due}")) { i style=(format!("width:{percent:.0}%")) {} } }
 }
 
-/// Links to the other parts of a list under `path`.
+/// Renders pagination links for the list at `path`.
 pub(crate) fn turn(path: &str, page: usize, pages: usize) -> Markup {
     html! {
         @if pages > 1 {
@@ -71,7 +72,7 @@ pub(crate) fn turn(path: &str, page: usize, pages: usize) -> Markup {
     }
 }
 
-/// A picture that was drawn by this crate.
+/// Embeds SVG without escaping. The SVG must come from this crate.
 pub(crate) fn picture(svg: &str) -> PreEscaped<&str> {
     PreEscaped(svg)
 }

@@ -1,10 +1,10 @@
-//! The page of all peers of a decentralised run.
+//! The page that lists the peers of a decentralised run.
 
 use super::frame;
 use crate::peers::{HEADING, Peers, State};
 use maud::html;
 
-/// The peers as an observer sees them.
+/// Renders the peer list from an observer's latest view.
 pub fn peers(peers: &Peers) -> String {
     let title = peers.run.as_deref().unwrap_or("peers");
     let body = html! {
@@ -21,7 +21,7 @@ pub fn peers(peers: &Peers) -> String {
         }
         @for peer in peers.peers.iter().filter(|peer| peer.state == State::Suspect) {
             p class="dim" {
-                (peer.name) ": " (peer.trouble.as_deref().unwrap_or("answers here"))
+                (peer.name) ": " (peer.trouble.as_deref().unwrap_or("responds to this observer"))
                 @if !peer.suspected_by.is_empty() { "; not reached by " (peer.suspected_by.join(", ")) }
             }
         }

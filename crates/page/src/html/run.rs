@@ -1,4 +1,4 @@
-//! The page of one run, and of its log.
+//! The detail page and the event log page of a run.
 
 use super::{
     bar, frame, picture,
@@ -12,7 +12,7 @@ use crate::{
 use maud::{Markup, html};
 use proto::{event::Metrics, v1::RunState};
 
-/// Everything about one run.
+/// Renders the detail page of a run.
 pub fn detail(detail: &Detail) -> String {
     let run = &detail.run;
     let id = &run.summary.id;
@@ -44,7 +44,7 @@ pub fn detail(detail: &Detail) -> String {
     frame(id, goes_on(run), &body)
 }
 
-/// Part of a run's log, from event `from` on.
+/// Renders one page of a run's event log, starting at sequence number `from`.
 pub fn log(run: &Run, events: &[Line], from: u64, size: u64) -> String {
     let id = &run.summary.id;
     let path = format!("/runs/{id}/log");
@@ -74,7 +74,7 @@ fn facts(run: &Run, spec: &serde_json::Value) -> Markup {
             @if let Some(round) = run.cohort.round { dt { "round" } dd { (round) " is open" } }
             @if !run.cohort.states.is_empty() || run.cohort.hidden { dt { "cohort" } dd { (present(run)) } }
             @if let Some(last) = &run.last {
-                dt { "last line" } dd { "round " (last.round) ", " (scores(last)) }
+                dt { "latest metrics" } dd { "round " (last.round) ", " (scores(last)) }
             }
             dt { "bytes" } dd { (bytes(run.totals.bytes_down)) " down, " (bytes(run.totals.bytes_up)) " up" }
             dt { "rejected" } dd { (run.totals.rejected) " updates" }
@@ -130,11 +130,11 @@ fn promise(privacy: &Privacy) -> Markup {
             dt { "accountant" } dd { (privacy.accountant) }
             dt { "ledger" } dd { (privacy.dataset) ": " (privacy.releases) " releases since the last of " (privacy.resets) " resets" }
         }
-        p class="dim" { "ε of all that was released from the data set, over all runs." }
+        p class="dim" { "Total ε of all releases from this data set, across all runs." }
     }
 }
 
-/// The name that a value has in run files.
+/// Returns a value as it is spelled in run files.
 fn plain(value: impl serde::Serialize) -> String {
     let value = serde_json::to_value(value).unwrap_or_default();
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
@@ -176,7 +176,7 @@ fn rounds(lines: &[Metrics]) -> Markup {
 fn lines(events: &[Line]) -> Markup {
     html! {
         table {
-            tr { th class="n" { "event" } th { "time" } th { "what" } }
+            tr { th class="n" { "event" } th { "time" } th { "description" } }
             @for event in events.iter().rev() {
                 tr {
                     td class="n" { (event.sequence) } td { (instant(event.time_ms / 1000)) }

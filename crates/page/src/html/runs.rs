@@ -1,4 +1,4 @@
-//! The first page: is the coordinator well, who is there, which runs are there.
+//! The overview page: coordinator health, worker counts and the list of runs.
 
 use super::{bar, frame, turn};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
 };
 use maud::{Markup, html};
 
-/// The page of all runs.
+/// Renders the overview page.
 pub fn overview(site: &Site, runs: &ListPage<Run>) -> String {
     let body = html! {
         nav {
@@ -90,7 +90,7 @@ fn row(run: &Run) -> Markup {
     }
 }
 
-/// A state, coloured.
+/// Renders a run state as a coloured label.
 pub(super) fn word(code: i32) -> Markup {
     let word = state(code);
     let class = match word {
@@ -101,7 +101,7 @@ pub(super) fn word(code: i32) -> Markup {
     html! { span class=(class) { (word) } }
 }
 
-/// The present round's cohort in a few words.
+/// Renders the number of cohort members in each state for the current round.
 pub(super) fn present(run: &Run) -> Markup {
     let cohort = &run.cohort;
     html! {
@@ -115,7 +115,8 @@ pub(super) fn present(run: &Run) -> Markup {
     }
 }
 
-/// A curve as small as a word: of an accuracy between 0 and 1, else between 0 and the largest value.
+/// Renders a sparkline. The y-axis runs from 0 to 1 for accuracy, and from 0 to the maximum for other
+/// metrics.
 fn spark(points: &[Point]) -> Markup {
     let newest = points.iter().rev().find_map(Point::score);
     let scores = points.iter().filter_map(|point| Some((point.round as f64, point.score()?)));

@@ -1,4 +1,4 @@
-//! The page of all workers.
+//! The page that lists workers.
 
 use super::{frame, turn};
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
 };
 use maud::html;
 
-/// Part of the workers.
+/// Renders one page of the worker list.
 pub fn workers(workers: &Workers) -> String {
     let census = workers.census;
     let part = &workers.part;

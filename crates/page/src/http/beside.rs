@@ -1,4 +1,4 @@
-//! Metrics on an address that serves something else, too: a process on an edge node has one port to look at.
+//! Adds a metrics endpoint to an existing server, so that a process on an edge node needs only one port.
 
 use super::{ONLY_HERE, failure, is_local, metrics};
 use axum::{
@@ -8,7 +8,8 @@ use axum::{
 };
 use std::{future::ready, net::SocketAddr};
 
-/// Adds `/metrics` to the routes that are served on `address`, in clear. `told` is called for each answer.
+/// Adds `/metrics` to a router that is served without TLS on `address`. `told` produces the response body for
+/// each request.
 pub fn with_metrics(
     router: Router,
     address: SocketAddr,

@@ -1,6 +1,8 @@
-//! A read-only HTTP server for pages, which must never cost its host much: few connections, each for one
-//! request, bounded in time and size; whoever is slow or rude loses its own connection and nothing else.
-//! HTTP/1.1, with TLS if the [`Door`] has it. It routes with axum, which answers 404 and 405 by itself.
+//! A read-only HTTP/1.1 server for the dashboard, with strict resource limits.
+//!
+//! It accepts few connections, serves one request on each, and bounds the time and size of requests. A slow
+//! or misbehaving client loses only its own connection. The [`Door`] decides on TLS and access. Routing uses
+//! axum, which generates 404 and 405 responses.
 
 mod beside;
 mod peers;
@@ -35,43 +37,43 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-/// Connections at the same time; more wait for accept.
+/// Maximum number of concurrent connections. Further clients wait to be accepted.
 const CONNECTIONS: usize = 64;
-/// TLS and the request must be there within this time.
+/// Timeout for the TLS handshake and for reading the request headers.
 const REQUEST: Duration = Duration::from_secs(5);
-/// An answer is made within this time, unless the [`Door`] has more patience.
+/// Default timeout for producing a response. A [`Door`] can override it.
 const ANSWER: Duration = Duration::from_secs(10);
-/// Whoever takes longer to send a head and read an answer is cut off.
+/// Extra time allowed for sending the request and reading the response.
 const TRANSFER: Duration = Duration::from_secs(20);
-/// A request's head.
+/// Maximum size of the request headers, in bytes.
 const HEAD_BYTES: usize = 16 * 1024;
-/// Once told to stop, answers that are under way may take so long.
+/// Grace period for responses in progress at shutdown.
 const DRAIN: Duration = Duration::from_secs(2);
 
-/// Content policy: a page loads nothing but what it brings itself.
+/// Content security policy that forbids loading any external resource.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Answer to a browser that was led here by somebody else's name.
+/// Error for requests whose `Host` header names another site.
 const ONLY_HERE: &str = "this page is for http://localhost and addresses of this machine only";
 
-/// Access to the pages: encryption, and who may read.
+/// Access policy of the server: TLS, authorisation and the response timeout.
 pub trait Door: Send + Sync + 'static {
-    /// How connections are secured; `None`: not at all.
+    /// Returns the TLS configuration, or `None` for plain HTTP.
     fn tls(&self) -> Option<Arc<ServerConfig>>;
 
-    /// Lets a reader in, or says why not. `who`: from its certificate, if it showed one.
+    /// Authorises a client. `who` is the identity in its certificate, if it presented one.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason if access is denied.
     fn admit(&self, who: Option<&Identity>) -> Result<(), IdentityError>;
 
-    /// Time within which an answer is made.
+    /// Returns the timeout for producing a response.
     fn patience(&self) -> Duration {
         ANSWER
     }
 }
 
-/// No encryption, and everybody who reaches the address may read.
+/// Access policy without TLS or authentication.
 #[derive(Debug, Clone, Copy)]
 pub struct Open;
 
@@ -85,7 +87,7 @@ impl Door for Open {
     }
 }
 
-/// A door like [`Open`], for answers that may take this long.
+/// Like [`Open`], but with a custom response timeout.
 #[derive(Debug, Clone, Copy)]
 pub struct Unhurried(pub Duration);
 
@@ -105,13 +107,13 @@ impl Door for Unhurried {
 
 struct Visitor {
     io: Pin<Box<dyn Socket>>,
-    /// Why it may not read.
+    /// The reason why access was denied, if it was.
     refused: Option<IdentityError>,
 }
 
-/// Serves until told to stop.
+/// Serves requests until `stop` is cancelled.
 pub async fn serve(listener: TcpListener, router: Router, door: impl Door, stop: CancellationToken) {
-    // Other names than a loopback address has are a web site's that resolves to here, to read what it must not.
+    // On loopback without TLS, reject other host names to prevent DNS rebinding attacks.
     let only_here = door.tls().is_none() && listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let patience = door.patience();
     let door = Arc::new(door);
@@ -136,7 +138,7 @@ pub async fn serve(listener: TcpListener, router: Router, door: impl Door, stop:
         let router = router.clone();
         visits.spawn(async move {
             let _place = place;
-            // One that takes too long, or breaks off, has lost its answer: nothing to do.
+            // A timeout only affects this client, so it needs no handling.
             let _ = timeout(patience + TRANSFER, visit(visitor, router, only_here, patience)).await;
         });
     }
@@ -180,11 +182,11 @@ async fn visit(visitor: Visitor, router: Router, only_here: bool, patience: Dura
         .serve_connection(TokioIo::new(io), service)
         .await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a visit to the page broke off");
+        tracing::debug!(%error, "dashboard connection failed");
     }
 }
 
-/// Whether the request is for an address, or for this machine's own name.
+/// Returns true if the `Host` header is an IP address or `localhost`.
 fn is_local(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok()) else { return false };
     if host.parse::<SocketAddr>().is_ok() {
@@ -196,7 +198,7 @@ fn is_local(headers: &HeaderMap) -> bool {
         || name.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok()
 }
 
-/// Adds the headers that every answer has for browsers.
+/// Adds security and caching headers to a response.
 fn guarded(mut answer: Response<Body>) -> Response<Body> {
     let said: [(HeaderName, &'static str); 4] = [
         (CONTENT_SECURITY_POLICY, POLICY),
@@ -210,27 +212,27 @@ fn guarded(mut answer: Response<Body>) -> Response<Body> {
     answer
 }
 
-/// A page.
+/// Builds an HTML response.
 pub fn html(text: String) -> Response<Body> {
     content(StatusCode::OK, "text/html; charset=utf-8", text)
 }
 
-/// A JSON value.
+/// Builds a JSON response.
 pub fn json(value: &serde_json::Value) -> Response<Body> {
     content(StatusCode::OK, "application/json", value.to_string())
 }
 
-/// Metrics.
+/// Builds an OpenMetrics response.
 pub fn metrics(text: String) -> Response<Body> {
     content(StatusCode::OK, crate::metrics::CONTENT_TYPE, text)
 }
 
-/// A page that says what went wrong.
+/// Builds an HTML error response.
 pub fn failure(status: StatusCode, why: &str) -> Response<Body> {
     content(status, "text/html; charset=utf-8", crate::html::wrong(&status.to_string(), why))
 }
 
-/// The answer to an unknown path, for [`Router::fallback`].
+/// Returns a 404 response, for use with [`Router::fallback`].
 #[allow(clippy::unused_async, reason = "what the router takes")]
 pub async fn not_found() -> Response<Body> {
     failure(StatusCode::NOT_FOUND, "nothing is served here")

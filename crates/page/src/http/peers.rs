@@ -1,4 +1,5 @@
-//! The routes of an observer's page: what was seen at the last look, however many ask.
+//! Routes of the peer observer's dashboard. Requests are served from the latest poll and cause no traffic to
+//! peers.
 
 use super::{html, json, metrics, not_found};
 use crate::peers::Peers;
@@ -7,7 +8,7 @@ use tokio::sync::watch;
 
 type WatchedPeers = State<watch::Receiver<Peers>>;
 
-/// `/`, `/peers.json` and `/metrics` of the newest look.
+/// Builds a router that serves `/`, `/peers.json` and `/metrics` from the latest poll.
 pub fn of_peers(seen: watch::Receiver<Peers>) -> Router {
     Router::new()
         .route("/", get(async |State(seen): WatchedPeers| html(crate::html::peers(&seen.borrow()))))

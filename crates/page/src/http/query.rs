@@ -1,8 +1,8 @@
-//! Parameters after the `?`: numbers only, so that nothing needs to be decoded.
+//! Parses query parameters. Only numbers are supported, so no percent-decoding is needed.
 
 use axum::http::Uri;
 
-/// The value of `key`; `None` if it is not there, or no number.
+/// Returns the query parameter `key`, or `None` if it is missing or not a number.
 pub fn number(uri: &Uri, key: &str) -> Option<u64> {
     let pairs = uri.query()?.split('&').filter_map(|pair| pair.split_once('='));
     pairs.filter(|(name, _)| *name == key).find_map(|(_, value)| value.parse().ok())

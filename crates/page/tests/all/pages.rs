@@ -1,5 +1,4 @@
-//! Pages, JSON and metrics, whatever they are given: what a stranger may have written appears as text, and a
-//! long run is as short as any other.
+//! Tests that pages, JSON and metrics escape untrusted text and stay small for long runs.
 
 use page::{
     History,
@@ -19,7 +18,7 @@ use proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The metrics of a round that went well.
+/// Returns the metrics of a typical successful round.
 fn line(round: u64, accuracy: f64) -> Metrics {
     Metrics {
         seconds: 12.34,
@@ -40,7 +39,7 @@ fn evil() -> String {
     EVIL.to_owned()
 }
 
-/// A run of which every text is evil.
+/// Returns a run with markup injected into every text field.
 fn run() -> Run {
     let summary = RunSummary {
         id: evil(),
@@ -151,11 +150,11 @@ fn metrics_are_in_order_and_escaped() {
     {
         assert!(text.contains(want), "{want}: {text}");
     }
-    // A value that is not there is no zero.
+    // A missing value must be omitted, not exported as zero.
     assert_eq!(text.matches("\nstarling_epsilon{").count(), 1, "{text}");
 }
 
-/// A coordinator of which everything is known.
+/// Returns coordinator data with every field set.
 fn operation() -> Operation {
     let usage = Usage {
         resident_bytes: Some(1),
@@ -211,7 +210,7 @@ fn counters_are_there_before_they_count() {
     assert!(!text.contains("rejected_total{") && !text.contains("broken_total{"), "{text}");
 }
 
-/// Metrics of everybody who tells any.
+/// Returns the combined metrics of every kind of process.
 fn everything() -> String {
     let newest = Metrics {
         federated_loss: Some(0.5),
@@ -291,7 +290,7 @@ fn lists_come_in_parts() {
     assert!(middle.contains("/workers?page=1") && middle.contains("/workers?page=3"), "{middle}");
 }
 
-/// Points of a curve.
+/// Maximum number of points in a curve.
 const MOST: usize = 256;
 
 #[test]
@@ -299,7 +298,7 @@ fn a_long_run_is_a_short_curve_and_exact_sums() {
     let mut history = History::default();
     let rounds = 10_000;
     for round in 0..rounds {
-        // Evaluated now and then, as most runs are.
+        // Evaluate only every tenth round, as many runs do.
         let mut one = line(round, round as f64 / rounds as f64);
         one.eval_accuracy = one.eval_accuracy.filter(|_| (round + 1).is_multiple_of(10));
         history.push(&one);
@@ -313,7 +312,7 @@ fn a_long_run_is_a_short_curve_and_exact_sums() {
     assert!(points.is_sorted_by(|a, b| a.round < b.round));
     assert_eq!(points.last().map(|point| point.round), Some(rounds - 1));
     assert!(points.iter().all(|point| point.eval_accuracy.is_some() && point.train_loss.is_some()));
-    // Each point is no further from the truth than the rounds that it stands for.
+    // A point's error is bounded by the number of rounds merged into it.
     let stride = rounds as f64 / points.len() as f64;
     for point in points {
         let off = (point.eval_accuracy.unwrap() * rounds as f64 - point.round as f64).abs();

@@ -1,4 +1,4 @@
-//! How long the server of the pages waits for an answer.
+//! Tests the response timeout of the dashboard server.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 

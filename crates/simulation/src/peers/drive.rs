@@ -1,5 +1,5 @@
-//! The loop: time goes on to what comes next, what happens in that instant spreads until all is quiet, and who
-//! has ended a round begins the next.
+//! The event loop of a decentralised simulation. It advances the clock to the next event, delivers messages
+//! until none remain, and starts the next round for each peer that finished one.
 
 use super::{
     Line, Notice, Outcome, Peer,
@@ -16,24 +16,24 @@ use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Name of the file that holds an interrupted simulation.
+/// Name of the checkpoint file.
 const FILE: &str = "peers";
 
-/// Runs a simulation of peers to its end, from where it was interrupted; `watch` hears of the rounds that were
-/// done before, and of each round.
+/// Runs or resumes a decentralised simulation until it finishes. `watch` receives the starting round and the
+/// metrics of each new round.
 ///
 /// # Errors
-/// If it cannot be set up, a file fails, training fails, or it is told to stop; what was kept stays.
+/// Fails if setup, file access or training fails, or if a stop is requested. Checkpoints are kept.
 pub fn run(setup: &Setup, watch: &mut dyn FnMut(Notice<'_>)) -> Result<Outcome, SimulationError> {
     let outcome = run_keeping_state(setup, watch)?;
     remove_state(&setup.folder)?;
     Ok(outcome)
 }
 
-/// Runs a simulation as [`run`] does, but its state stays until [`remove_state`].
+/// Like [`run`], but keeps the checkpoint until [`remove_state`] is called.
 ///
 /// # Errors
-/// Those of [`run`].
+/// As for [`run`].
 pub fn run_keeping_state(
     setup: &Setup,
     watch: &mut dyn FnMut(Notice<'_>),
@@ -68,22 +68,22 @@ pub fn run_keeping_state(
     drive.go(rounds > 0)?.outcome(serde_json::to_value(&report).unwrap_or_default())
 }
 
-/// Virtual time, and the work that ends at a later one.
+/// The virtual time and the pending work.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Clock {
     now: u64,
-    /// Peers at work by the time at which they end, each with the round of its machine.
+    /// Pending work and its state machine round, keyed by completion time and peer index.
     due: BTreeMap<(u64, usize), (u64, Option<Work>)>,
     /// Results that were computed ahead of their virtual time.
     ready: BTreeMap<usize, Finished>,
-    /// Times at which machines want a tick.
+    /// Time of the next tick that each peer has requested.
     wakes: BTreeMap<usize, u64>,
     finished: BTreeSet<usize>,
     consensus: Vec<f32>,
     book: RoundLog,
 }
 
-/// State of an interrupted simulation.
+/// Checkpoint of a decentralised simulation.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record<M = Vec<Memory>, C = Clock> {
     run: Digest,
@@ -129,7 +129,7 @@ impl Drive<'_, '_> {
         Ok(self)
     }
 
-    /// Writes down where everything stands.
+    /// Writes a checkpoint.
     fn keep(&mut self) -> Step {
         let Self { fleet, setup, clock, run, pace, metrics, .. } = self;
         let file = setup.folder.join(STATE).join(FILE);
@@ -145,7 +145,7 @@ impl Drive<'_, '_> {
         })
     }
 
-    /// Events of the present instant: work that ends, and ticks of machines.
+    /// Collects the events at the current time: completed work and ticks.
     fn events(&mut self) -> Result<BTreeMap<usize, Vec<Event<f32>>>, SimulationError> {
         let mut events: BTreeMap<usize, Vec<Event<f32>>> = BTreeMap::new();
         let later = self.clock.due.split_off(&(self.clock.now + 1, 0));
@@ -158,7 +158,7 @@ impl Drive<'_, '_> {
             todo.extend(work.map(|work| (at, work)));
         }
         if missing {
-            // Others who have begun may as well be done at the same time.
+            // Compute some later work ahead of time to keep all threads busy.
             let room = (2 * self.fleet.threads).saturating_sub(todo.len());
             let early =
                 self.clock.due.iter_mut().filter_map(|((_, at), (_, work))| Some((*at, work.take()?)));
@@ -182,7 +182,7 @@ impl Drive<'_, '_> {
         Ok(events)
     }
 
-    /// Lets everything happen that these events lead to.
+    /// Processes the events, and all messages that they cause, at the current time.
     fn instant(&mut self, mut wave: BTreeMap<usize, Vec<Event<f32>>>) -> Step {
         let mut begun = BTreeMap::new();
         while !wave.is_empty() {
@@ -206,7 +206,7 @@ impl Drive<'_, '_> {
         self.begin(&begun)
     }
 
-    /// Begins a round of the machine of each peer.
+    /// Starts the given state machine round for each peer.
     fn begin(&mut self, begun: &BTreeMap<usize, u64>) -> Step {
         let repeats = self.fleet.mixing.repeats;
         let mut ended: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
@@ -278,7 +278,7 @@ impl Drive<'_, '_> {
     }
 }
 
-/// Bytes of a message's vector and mass on the wire, as peers count them.
+/// Returns the wire size of a message's vector and weight, counted as real peers count it.
 fn bytes(envelope: &Envelope<f32>) -> u64 {
     let (payload, mass) = match &envelope.body {
         Body::Transfer(transfer) => (&transfer.payload, matches!(transfer.content, Content::Share { .. })),

@@ -1,4 +1,4 @@
-//! The peers: a machine each, with what its driver would keep, and the work that they do between two messages.
+//! The simulated peers: their state machines, driver state and local training.
 
 use crate::{
     parallel::in_order,
@@ -24,21 +24,22 @@ use std::{
 use training::{LocalResult, TrainError, local_run, model_for, packing_seed, steps_due};
 use worker::peer::{Form, OwnRound, PeerRound, answer, difference_seed};
 
-/// Rounds before an evaluation in which large models are measured, too, for the prediction.
+/// Number of rounds before an evaluation in which large models are sketched, to predict the consensus
+/// distance.
 const WINDOW: u64 = gossip::predict::KEPT as u64;
-/// Largest number of parameters at which a sketch of every model in every round costs nothing.
+/// Maximum number of parameters for which every model is sketched in every round.
 const SMALL: usize = 200_000;
 
-/// A peer.
+/// A simulated peer.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) machine: Machine<f32>,
     pub(super) name: String,
-    /// Number of the peer's share of the data.
+    /// Index of the peer's data shard.
     pub(super) share: usize,
-    /// End of its last local run, for relaxed starts.
+    /// Weights after the peer's last local training, used for relaxed initialisation.
     last_end: Option<Vec<f32>>,
-    /// Sketch of the change in its last local run, and the mean loss.
+    /// Sketch of the last local update, and its mean loss.
     pub(super) trained: (Vec<f32>, f64),
 }
 
@@ -50,26 +51,26 @@ pub(super) struct Memory<M = State<f32>> {
     trained: (Vec<f32>, f64),
 }
 
-/// Work of a peer between two events of its machine.
+/// A computation that a peer's state machine has requested.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Work {
-    /// Mixing goes on within a round; nothing is trained.
+    /// An extra mixing step within a round, without training.
     Idle,
-    /// A local run of that round.
+    /// Local training for the given round.
     Local(u64, Box<TrainRequest<f32>>),
-    /// A round of an algorithm that somebody has written for the run.
+    /// A round of a custom algorithm.
     Own(u64, Box<OwnRequest<f32>>),
 }
 
-/// Result of a local run.
+/// Result of local training.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Finished {
     pub(super) done: Done<f32>,
-    /// Sketch of the change, mean loss, and the end if the local rule wants it.
+    /// Sketch of the update, mean loss, and the final weights if relaxed initialisation needs them.
     facts: Option<(Vec<f32>, f64, Option<Vec<f32>>)>,
 }
 
-/// All peers in the order of their ids, which is the topology's.
+/// All peers, sorted by id as the topology expects.
 #[derive(Debug)]
 pub(super) struct Fleet {
     pub(super) spec: Arc<RunSpec>,
@@ -81,12 +82,12 @@ pub(super) struct Fleet {
     nodes: Vec<Mutex<Node>>,
     places: BTreeMap<u64, usize>,
     form: Form,
-    /// The model that all start from.
+    /// The initial model of every peer.
     origin: Vector,
 }
 
 impl Fleet {
-    /// Makes all peers as they are before the first round.
+    /// Creates all peers in their initial state.
     pub(super) fn new(setup: &Setup) -> Result<Self, SimulationError> {
         let Setup { spec, train, .. } = setup;
         let wrong = |text: String| SimulationError::Setup(text);
@@ -139,7 +140,7 @@ impl Fleet {
         })
     }
 
-    /// Gives the durable state of all peers to `write`.
+    /// Calls `write` with the durable state of all peers.
     pub(super) fn memories<T>(&self, write: impl FnOnce(&[Memory<&State<f32>>]) -> T) -> T {
         let nodes: Vec<MutexGuard<'_, Node>> = (0..self.len()).map(|at| self.node(at)).collect();
         let memory = |node: &'_ Node| (node.last_end.clone(), node.trained.clone());
@@ -150,7 +151,7 @@ impl Fleet {
         write(&all.collect::<Vec<_>>())
     }
 
-    /// Goes on with what was kept.
+    /// Restores all peers from a checkpoint.
     pub(super) fn remember(&mut self, memories: Vec<Memory>) -> Result<(), SimulationError> {
         for (node, Memory { machine, last_end, trained }) in self.nodes.iter_mut().zip(memories) {
             let node = node.get_mut().unwrap_or_else(PoisonError::into_inner);
@@ -169,12 +170,12 @@ impl Fleet {
         self.nodes[at].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Position of the peer with that id.
+    /// Returns the index of the peer with this id.
     pub(super) fn place(&self, id: u64) -> Option<usize> {
         self.places.get(&id).copied()
     }
 
-    /// The local run that a peer's machine wants; `None` without mass.
+    /// Returns the work that a peer's state machine requests, or `None` if the peer has no push-sum weight.
     pub(super) fn order(&self, at: usize, round: u64) -> Option<Work> {
         let node = self.node(at);
         if let Some(request) = node.machine.own_request() {
@@ -183,13 +184,13 @@ impl Fleet {
         Some(Work::Local(round, Box::new(node.machine.train_request()?)))
     }
 
-    /// Virtual milliseconds of a local run.
+    /// Returns the duration of a peer's local training, in virtual milliseconds.
     pub(super) fn duration(&self, at: usize, round: u64) -> u64 {
         let examples = self.shares.size(self.node(at).share);
         u64::from(steps_due(&self.spec, round, examples)) * STEP_MS
     }
 
-    /// Handles the events of several peers side by side; gives the actions of each.
+    /// Handles the events of several peers in parallel, and returns each peer's actions.
     pub(super) fn wave(
         &self,
         now: u64,
@@ -205,7 +206,7 @@ impl Fleet {
         })
     }
 
-    /// Does what these peers have to do, side by side.
+    /// Performs the work of several peers in parallel.
     pub(super) fn work(&self, todo: Vec<(usize, Work)>) -> Vec<(usize, Result<Finished, TrainError>)> {
         let all: Vec<(usize, Mutex<Option<Work>>)> =
             todo.into_iter().map(|(at, work)| (at, Mutex::new(Some(work)))).collect();
@@ -245,7 +246,7 @@ impl Fleet {
         Ok(Finished { done, facts: Some((sketch, loss, end)) })
     }
 
-    /// A round with formulas that somebody has written for the run.
+    /// Runs one round of a custom algorithm.
     fn own(&self, at: usize, round: u64, request: &OwnRequest<f32>) -> Result<Finished, TrainError> {
         let program = self.mixing.own.as_ref();
         let program = program.ok_or_else(|| TrainError::Training("the run has no formulas".into()))?;
@@ -264,25 +265,25 @@ impl Fleet {
         Ok(Finished { done, facts: Some((sketch, loss, None)) })
     }
 
-    /// Whether models are evaluated after that round.
+    /// Returns true if models are evaluated after `round`.
     pub(super) fn is_due(&self, round: u64) -> bool {
         let every = self.spec.evaluation.every;
         every > 0 && ((round + 1).is_multiple_of(every) || round + 1 == self.spec.rounds)
     }
 
-    /// Whether it is measured how far peers are apart after that round: always for small models, else where models
-    /// are evaluated, and before that as far as the prediction looks back.
+    /// Returns true if the consensus distance is measured after `round`. Small models are always measured.
+    /// Large models are measured only in the `WINDOW` rounds up to an evaluation, unless evaluation is off.
     pub(super) fn is_measured(&self, round: u64) -> bool {
         let near = || (round..round + WINDOW).any(|round| self.is_due(round));
         self.origin.len() <= SMALL || self.spec.evaluation.every == 0 || near()
     }
 
-    /// A sketch of a peer's vector in that round; empty where nothing is measured.
+    /// Returns a sketch of `x`, or an empty vector if `round` is not measured.
     pub(super) fn sketch(&self, round: u64, x: &[f32]) -> Vec<f32> {
         if self.is_measured(round) { sketch(self.spec.seed, x) } else { Vec::new() }
     }
 
-    /// Keeps what a peer's driver keeps, and gives what the machine gets.
+    /// Stores the driver's part of a training result, and returns the part for the state machine.
     pub(super) fn keep(&self, at: usize, finished: Finished) -> Done<f32> {
         let mut node = self.node(at);
         if let Some((sketch, loss, end)) = finished.facts {

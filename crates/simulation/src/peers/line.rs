@@ -1,31 +1,32 @@
-//! A line of `metrics.jsonl` of simulated peers: what a federation's has, with means over the peers, and what
-//! tells how far they are apart.
+//! The `metrics.jsonl` record of a decentralised simulation: the federated metrics averaged over peers, plus
+//! consensus metrics.
 
 use proto::event::Metrics;
 use serde::{Deserialize, Serialize};
 
-/// One round of all peers.
+/// Metrics of one round across all peers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Line {
-    /// `participants` are the peers, loss and accuracy of evaluation are means over the peers' own models on the
-    /// whole held-out set, `bytes_up` is what all of them sent, `model_digest` is the consensus model's, seconds
-    /// are virtual.
+    /// The standard metrics. `participants` counts peers, and `bytes_up` is their total traffic. Evaluation
+    /// metrics are means over the peers' models on the whole held-out set. `model_digest` is that of the
+    /// consensus model, and `seconds` is virtual time.
     #[serde(flatten)]
     pub metrics: Metrics,
     /// Accuracy of the worst peer's model.
     pub worst_accuracy: Option<f64>,
     /// Accuracy of the consensus model, `Σ w z / Σ w`.
     pub consensus_accuracy: Option<f64>,
-    /// Mean loss of the consensus.
+    /// Mean loss of the consensus model.
     pub consensus_loss: Option<f64>,
-    /// `(1/n) Σ‖z_i − z̄‖²`, from sketches, as peers estimate it; of large models only near evaluated rounds.
+    /// Consensus distance `(1/n) Σ‖z_i − z̄‖²`, estimated from sketches as real peers do. For large models it
+    /// is measured only shortly before evaluations.
     pub consensus_distance: Option<f64>,
-    /// Effect of the topology on the changes of the last rounds.
+    /// Consensus distance predicted from the topology and recent updates.
     pub consensus_predicted: Option<f64>,
-    /// Σ w.
+    /// Sum of all push-sum weights.
     pub mass: f64,
-    /// The least mass of a peer.
+    /// Smallest push-sum weight of any peer.
     pub w_min: f64,
-    /// The largest.
+    /// Largest push-sum weight of any peer.
     pub w_max: f64,
 }

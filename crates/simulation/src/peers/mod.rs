@@ -1,15 +1,17 @@
-//! Decentralised training in one process: the mixing machines of all peers, the worker's local run and engine,
-//! and a virtual clock instead of sockets.
+//! Simulates decentralised training in one process, with the real mixing state machines and training code. A
+//! virtual clock replaces the network.
 //!
 //! ```text
-//! machines ──Train──▶ local runs, side by side ──Trained──▶ machines ──Send──▶ machines … until all is quiet
+//! machines ──Train──▶ parallel local training ──Trained──▶ machines ──Send──▶ machines … until no messages remain
 //! ```
 //!
-//! What happens in one instant happens in waves: every peer that has events takes them, in the order of their
-//! senders, and what all of them send is the next wave. Peers of a wave do not see each other, so that they run
-//! side by side and threads cannot change a byte. A local step takes [`crate::training::STEP_MS`] of virtual
-//! time, nothing else takes any, and nothing is lost. With the topology, the seed and the shares of real peers
-//! called `worker-1`, `worker-2`, … that wait for each other (`barrier = "synchronous"`) the models are theirs.
+//! Events at one instant are processed in waves. Each peer handles its events in sender order, and the
+//! messages that it sends form the next wave. Peers in a wave are independent, so they run in parallel
+//! without affecting the result.
+//!
+//! A local step takes [`crate::training::STEP_MS`] of virtual time. Everything else is instantaneous, and no
+//! message is lost. The models match those of real peers named `worker-1`, `worker-2`, … with the same
+//! topology, seed and shards and with `barrier = "synchronous"`.
 
 mod drive;
 mod fleet;
@@ -22,49 +24,49 @@ pub use line::Line;
 use proto::digest::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Events, for whoever watches.
+/// Progress notification from a decentralised simulation.
 #[derive(Debug, Clone, Copy)]
 pub enum Notice<'a> {
-    /// Goes on after so many rounds.
+    /// The simulation has started or resumed.
     Started {
-        /// Rounds that all peers have done.
+        /// Number of rounds that all peers have already completed.
         rounds: u64,
     },
-    /// All peers have done a round.
+    /// All peers have completed a round.
     Round(&'a Line),
 }
 
-/// A finished simulation.
+/// Result of a finished decentralised simulation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
-    /// Lines of `metrics.jsonl`.
+    /// The records in `metrics.jsonl`.
     pub lines: Vec<Line>,
     /// Digest of the consensus model.
     pub digest: Digest,
     /// The consensus model, `Σ w z / Σ w`, in the safetensors format.
     pub model: Vec<u8>,
-    /// Scalars in it.
+    /// Number of model parameters.
     pub parameters: usize,
-    /// Every peer, `worker-1` first.
+    /// Final state of every peer, starting with `worker-1`.
     pub peers: Vec<Peer>,
-    /// Promises of the topology, as JSON.
+    /// Analysis of the topology, as JSON.
     pub topology: serde_json::Value,
 }
 
-/// How a peer ended.
+/// Final state of one peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Peer {
     /// Name of the peer.
     pub name: String,
-    /// Names that the data have for it.
+    /// The peer's names in the data set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
-    /// Examples that it holds.
+    /// Number of training examples.
     pub examples: usize,
-    /// Mass of the peer.
+    /// Push-sum weight of the peer.
     pub w: f64,
-    /// Digest of its model.
+    /// Digest of the peer's model.
     pub digest: Digest,
-    /// Share of right predictions on the whole held-out set.
+    /// Accuracy on the whole held-out set.
     pub accuracy: Option<f64>,
 }

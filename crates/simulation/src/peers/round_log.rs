@@ -1,4 +1,4 @@
-//! Facts of rounds: who has ended them, how good the models are, how far they are apart.
+//! Collects the peers' results for each round, and computes evaluation and consensus metrics.
 
 use super::{Line, fleet::Fleet};
 use crate::{evaluation::assess, parallel::in_order, training::SimulationError};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, thread};
 use training::{Scores, scores};
 
-/// Report of a peer on a round.
+/// One peer's results for a round.
 #[derive(Debug, Serialize, Deserialize)]
 struct PeerReport {
     w: f64,
@@ -22,7 +22,7 @@ struct PeerReport {
     scores: Option<Scores>,
 }
 
-/// A round that some have ended.
+/// A round that only some peers have finished.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Open {
     told: BTreeMap<usize, PeerReport>,
@@ -30,16 +30,16 @@ struct Open {
     sum: Vec<f64>,
 }
 
-/// The rounds of a simulation.
+/// Per-round bookkeeping of a decentralised simulation.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct RoundLog {
     open: BTreeMap<u64, Open>,
-    /// Sketches of the changes of the last rounds.
+    /// Sketches of the updates in recent rounds.
     changes: BTreeMap<u64, Vec<Vec<f32>>>,
-    /// Made again from them.
+    /// Rebuilt from `changes` after a restart.
     #[serde(skip)]
     forecast: Option<Forecast>,
-    /// Time at which the last round was over, and bytes that were sent after it.
+    /// Time at which the last round finished. `bytes` counts the traffic since then.
     closed: u64,
     pub(super) bytes: u64,
     /// Accuracy of each peer's model at its last evaluation.
@@ -60,12 +60,13 @@ impl RoundLog {
         Self { accuracies: vec![None; fleet.len()], ..Self::default() }
     }
 
-    /// Accuracy of a peer's model, when it was last looked at.
+    /// Returns the accuracy of a peer's model at its last evaluation.
     pub(super) fn accuracy(&self, at: usize) -> Option<f64> {
         self.accuracies[at]
     }
 
-    /// Notes that peers have ended a round; gives its line and the consensus model if they were the last.
+    /// Records that `peers` have finished `round`. Once all peers have, returns the round's metrics and the
+    /// consensus model.
     pub(super) fn ended(
         &mut self,
         fleet: &Fleet,
@@ -160,7 +161,7 @@ impl RoundLog {
     }
 }
 
-/// Share of right predictions; numbers have none.
+/// Returns the accuracy, or `None` for a regression model.
 fn share(fleet: &Fleet, scores: Scores) -> Option<f64> {
     (!fleet.model.predicts_numbers()).then(|| scores.correct as f64 / scores.predictions as f64)
 }
@@ -173,7 +174,7 @@ fn failed(error: impl std::fmt::Display) -> SimulationError {
     SimulationError::Failed(format!("evaluation: {error}"))
 }
 
-/// A peer's model as it is, with its scores on the whole held-out set.
+/// Captures a peer's current model, and evaluates it if `test` is given.
 fn look(fleet: &Fleet, at: usize, round: u64, test: Option<&Dataset>) -> Result<End, SimulationError> {
     let (w, z) = {
         let node = fleet.node(at);
@@ -185,7 +186,8 @@ fn look(fleet: &Fleet, at: usize, round: u64, test: Option<&Dataset>) -> Result<
     Ok(End { at, w, sketch: fleet.sketch(round, &z), z, scores })
 }
 
-/// `sum ← sum + Σ w z`, in the order of the peers for each coordinate, whatever the threads.
+/// Computes `sum ← sum + Σ w z`. Each coordinate is summed in peer order, so the result does not depend on
+/// the thread count.
 fn add(sum: &mut Vec<f64>, ends: &[End], threads: usize) {
     let Some(length) = ends.first().map(|end| end.z.len()) else { return };
     sum.resize(length, 0.0);

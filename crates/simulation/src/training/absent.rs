@@ -1,14 +1,15 @@
-//! Clients that never take part: one that is to be forgotten, and those on which the final model is judged because they
-//! were never seen.
+//! Clients that are excluded from training, either for an unlearning experiment or to evaluate on unseen
+//! clients.
 
 use algorithms::seed;
 use proto::spec::RunSpec;
 use std::collections::BTreeSet;
 
-/// Their numbers, from 0.
+/// Zero-based indices of the excluded clients.
 pub(super) type Absent = BTreeSet<usize>;
 
-/// The clients that a run holds out: drawn by the seed of the division, at least one and never all.
+/// Samples the held-out clients with the partition seed. If any are requested, selects at least one but never
+/// all.
 pub(super) fn held_out(spec: &RunSpec, clients: usize) -> Absent {
     let share = spec.evaluation.held_out_clients;
     if share == 0.0 {

@@ -1,5 +1,5 @@
-//! Updates on their way to the means of a round or version: folded as they come, spooled for a combiner that must see
-//! all of them, or buffered in a run without rounds.
+//! Aggregates the updates of a round or model version. Updates are accumulated on arrival, spooled to disk
+//! for a robust combiner that needs them all, or buffered in asynchronous training.
 
 use super::{SimulationError, asynchronous::Buffer};
 use algorithms::{
@@ -16,14 +16,14 @@ use std::{path::PathBuf, sync::Arc};
 pub(super) struct Aggregation<'a> {
     spec: &'a RunSpec,
     algorithm: &'a dyn Algorithm,
-    /// Scalars of the model.
+    /// Number of model parameters.
     length: usize,
     /// Folder of the spool.
     folder: PathBuf,
     accumulators: Vec<Accumulator>,
     /// The updates of the open round, where the combiner needs them all.
     spool: Option<Spool>,
-    /// Updates that wait for the next version of a run without rounds.
+    /// Updates buffered for the next model version in asynchronous training.
     pub(super) buffer: Buffer,
     /// Mean of the buffer, while its version is committed.
     ready: Option<Vectors>,
@@ -48,7 +48,7 @@ impl<'a> Aggregation<'a> {
         }
     }
 
-    /// Forgets the updates of a round that is given up.
+    /// Discards the updates of an abandoned round.
     pub(super) fn drop_uploads(&mut self) {
         self.accumulators.clear();
         self.spool = None;
@@ -97,7 +97,8 @@ impl<'a> Aggregation<'a> {
         spool.add(worker, *facts, draws, &parts)
     }
 
-    /// Means of the round or version, which leaves nothing folded. `server`: the server's vectors, with the combiner's centres.
+    /// Returns the means of the round or version, and resets the accumulators. `server` holds the server's
+    /// vectors, including the combiner's centres.
     pub(super) fn means(&mut self, server: &Vectors) -> Result<Vectors, SimulationError> {
         if let (Some(combiner), Some(spool)) = (self.spec.spooled(), self.spool.take()) {
             let centre = |fold: &str| server.get(&centre_name(fold)).cloned();
@@ -110,7 +111,7 @@ impl<'a> Aggregation<'a> {
         Ok(self.drained())
     }
 
-    /// Means of the updates that were folded.
+    /// Returns the means of the accumulated updates, and resets the accumulators.
     fn drained(&mut self) -> Vectors {
         let mut means = Vectors::new();
         for accumulator in &mut self.accumulators {
@@ -123,12 +124,13 @@ impl<'a> Aggregation<'a> {
         means
     }
 
-    /// Makes the mean of the buffer the next one that [`Self::means`] gives.
+    /// Aggregates the buffer, so that the next call to [`Self::means`] returns its mean.
     pub(super) fn close_buffer(&mut self, rules: &AsyncSpec, buffered: &[Buffered], model: &Vector) {
         self.ready = Some(self.of_buffer(rules, buffered, model));
     }
 
-    /// The mean of the buffer, which is empty after that; `buffered` is what the machine knows of it.
+    /// Empties the buffer and returns its mean. `buffered` is the state machine's metadata for the same
+    /// updates.
     fn of_buffer(&mut self, rules: &AsyncSpec, buffered: &[Buffered], model: &Vector) -> Vectors {
         let updates = self.buffer.take();
         assert_eq!(updates.len(), buffered.len(), "the machine counts what was stored");

@@ -1,43 +1,43 @@
-//! Runs without rounds: the updates of the open version are in memory, each with the model that it was
-//! trained on. What the coordinator does from its disk (`coordinator::run::asynchronous`).
+//! The update buffer for asynchronous training. It holds each update in memory with the model that it was
+//! trained on. The real coordinator keeps this on disk (`coordinator::run::asynchronous`).
 //!
-//! Where such a simulation stands is one file of its own (`round/pause.rs`).
+//! Asynchronous simulations have their own checkpoint file.
 
 use algorithms::{Vector, Vectors};
 use coordinator::machine::Kept;
 use proto::digest::Digest;
 
-/// Updates that wait, in the order of the machine's buffer.
+/// Buffered updates, in the same order as in the state machine's buffer.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     updates: Vec<(Vectors, Vector)>,
 }
 
 impl Buffer {
-    /// A buffer of these updates.
+    /// Creates a buffer that holds `updates`.
     pub(super) fn of(updates: Vec<(Vectors, Vector)>) -> Self {
         Self { updates }
     }
 
-    /// Updates that wait.
+    /// Returns the buffered updates.
     pub(super) fn updates(&self) -> &[(Vectors, Vector)] {
         &self.updates
     }
 
-    /// Takes all updates out.
+    /// Removes and returns all updates.
     pub(super) fn take(&mut self) -> Vec<(Vectors, Vector)> {
         std::mem::take(&mut self.updates)
     }
 
-    /// An update and the model that it was trained on.
+    /// Adds an update with the model that it was trained on.
     pub(super) fn push(&mut self, upload: Vectors, base: Vector) {
         self.updates.push((upload, base));
     }
 }
 
-/// Name of an update, as the coordinator names it.
+/// Returns the metadata by which the coordinator identifies a stored update.
 pub(super) fn kept(upload: &Vectors, steps: u32, lr: f32) -> Kept {
-    // Its change of the model is all that a rule of such a run uploads.
+    // Asynchronous algorithms upload only the model delta.
     let digest = upload.values().next().map_or(Digest([0; 32]), |change| Digest::of_vector(change));
     Kept { digest, steps, lr }
 }

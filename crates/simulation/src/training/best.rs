@@ -1,4 +1,4 @@
-//! The model of the best round, kept beside the server's vectors while something better may come.
+//! Retains and exports the model of the best round so far.
 
 use super::{SimulationError, round::Paused};
 use algorithms::Vector;
@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 /// The best round of a simulation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BestModel {
-    /// Number of the round, and what its model reached.
+    /// The round number and its metric value.
     pub found: BestRound,
     /// The model in the safetensors format.
     pub model: Vec<u8>,
 }
 
-/// The model of the best round, as an interrupted simulation left it.
+/// Loads the best model from the checkpoint of an interrupted simulation.
 pub(super) fn kept_best(
     record: &RunRecord,
     paused: Option<&Paused>,
@@ -29,7 +29,8 @@ pub(super) fn kept_best(
     }
 }
 
-/// The best round with its model as a file. `weights`: those of that round; `notes`: more metadata.
+/// Returns the best round with its serialised model. `weights` are that round's weights, and `notes` is extra
+/// file metadata.
 pub(super) fn best_model(
     spec: &RunSpec,
     record: &RunRecord,

@@ -1,4 +1,4 @@
-//! A client thread: it is one client after the other, exactly as a worker is.
+//! Client threads, which train one simulated client after another with the real worker's code.
 
 use super::{
     SimulationError,
@@ -24,18 +24,18 @@ use training::{
     ShareMaker, TrainError, TrainJob, UploadPrivacy, clips_layers, local_run,
 };
 
-/// A client's part of a round.
+/// A client's training assignment for one round.
 #[derive(Debug, Clone)]
 pub(super) struct Order {
     pub(super) client: usize,
     pub(super) name: String,
     pub(super) round: u64,
     pub(super) lr: f32,
-    /// Norm to which an upload is shortened, in a run that promises privacy.
+    /// Clipping norm for the upload, in a private run.
     pub(super) clip_norm: Option<ClipNorm>,
-    /// Vectors that every member receives.
+    /// Vectors that every cohort member receives.
     pub(super) down: Vectors,
-    /// Vectors of earlier rounds that this client receives again, by their digests.
+    /// Names and digests of vectors from earlier rounds that this client receives again.
     pub(super) recalled: Vec<(String, Digest)>,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct Update {
     pub(super) next: Vectors,
 }
 
-/// Result of an order.
+/// Result of an assignment.
 #[derive(Debug)]
 pub(super) enum Report {
     Done(Box<Update>),
@@ -66,29 +66,29 @@ pub(super) struct SimulationContext<'a> {
     pub(super) spec: Arc<RunSpec>,
     pub(super) algorithm: &'a dyn Algorithm,
     pub(super) packing: Option<&'a Packing>,
-    /// Parts of the model that stay with their client.
+    /// Personalised parts of the model, which stay on the client.
     pub(super) own: Option<&'a Own>,
     pub(super) model: &'a Model,
-    /// Processes that train, if the model is somebody's own.
+    /// The custom model and the processes that train it, if the run has one.
     pub(super) trained_by: Option<&'a (OwnModels, OwnModel)>,
     pub(super) shares: &'a Shares,
     pub(super) states: &'a Mutex<States>,
     pub(super) blobs: &'a Blobs,
     pub(super) queue: &'a JobQueue,
-    /// Maker of noise shares, if clients add the noise together.
+    /// Generator of noise shares, for distributed differential privacy.
     pub(super) maker: Option<&'a ShareMaker>,
     pub(super) privacy_plan: Option<Arc<PrivacyPlan>>,
     pub(super) secrets: &'a Secrets,
 }
 
 impl SimulationContext<'_> {
-    /// Carries out the orders of the queue until it closes.
+    /// Runs assignments from the queue until it closes.
     pub(super) fn serve(&self) {
         while let Some((key, order, flag)) = self.queue.next() {
             let mut go = |_: Progress| {
                 if flag.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
-            // A bug of the engine costs an update, not the simulation, as in the worker.
+            // As in the real worker, an engine panic loses one update and does not end the run.
             let caught = catch_unwind(AssertUnwindSafe(|| self.work(order, &mut go)));
             let report = caught.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "no message".into());
@@ -156,31 +156,31 @@ impl SimulationContext<'_> {
         let done = client_round.run(received, state, &mut engine, &mut |_| ())?;
         let ClientUpdate { vectors: Outgoing { payload, read, next }, told, own_loss } = done;
         let ReportedFacts { examples, steps, train_loss } = told;
-        // Nothing leaves a simulation: the loss that a coordinator with noise of its own is not told is shown here.
+        // A simulation can show the loss that clients withhold from the coordinator under central DP.
         let loss = own_loss.filter(|_| private.is_none() && self.maker.is_none()).unwrap_or(train_loss);
         let bytes = payload.values().map(|vector| vector.len() as u64 * 4).sum();
         Ok(Update { examples, steps, loss, upload: read, bytes, next })
     }
 }
 
-/// Local runs without a federation around them.
+/// Inputs for local training without a federation.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalWork<'a> {
-    /// Local training.
+    /// Run specification with the local training settings.
     pub spec: &'a Arc<RunSpec>,
     /// The network.
     pub model: &'a Model,
     /// A client's examples.
     pub examples: &'a Dataset,
-    /// Weights at which the run begins.
+    /// Initial weights.
     pub w: &'a Vector,
 }
 
-/// The training steps of a client's round and nothing else: no state, no update, no aggregation. What a
-/// round costs beyond it is the cost of federation.
+/// Runs only the training steps of a client's round, without state, upload or aggregation. This is the
+/// baseline for measuring the overhead of federation.
 ///
 /// # Errors
-/// As for the worker's local run.
+/// As for the worker's local training.
 pub fn bare(work: &LocalWork<'_>, client: usize, round: u64) -> Result<LocalResult, TrainError> {
     let job = TrainJob {
         spec: Arc::clone(work.spec),

@@ -1,5 +1,5 @@
-//! The final model on each client: on its own held-out examples, also after it was trained on the client's data for a
-//! few epochs, and on clients that never took part.
+//! Evaluates the final model on each client's held-out examples, optionally after fine-tuning. This includes
+//! clients that never took part.
 
 use super::{absent::Absent, client_name, judging::Evaluator};
 use crate::parallel::in_order;
@@ -15,33 +15,34 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 use training::{TrainJob, local_run, measure};
 
-/// Most clients that are judged without being asked for.
+/// Maximum number of named clients that are evaluated individually by default.
 const NAMED: usize = 1_000;
 
-/// A client when the run is over.
+/// Final evaluation results of one client.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClientAtEnd {
     /// Name of the client in the run.
     pub client: String,
-    /// Names that the data have for it.
+    /// The client's names in the data set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
-    /// Training examples.
+    /// Number of training examples.
     pub examples: usize,
-    /// Held-out examples on which it is judged.
+    /// Number of held-out examples used for evaluation.
     pub held_out: usize,
-    /// Whether it never took part.
+    /// Whether the client was excluded from training.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unseen: bool,
     /// Loss, accuracy or errors of the final model, by name.
     pub metrics: BTreeMap<String, f64>,
-    /// Metrics after training on the client's data, if the run asks for it.
+    /// Metrics after fine-tuning on the client's data, if the run requests it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tuned: BTreeMap<String, f64>,
 }
 
 impl Evaluator<'_> {
-    /// Judges the final model on each client, if the run asks for it or the data name a few clients.
+    /// Evaluates the final model on each client, if the run requests it or the data set has at most `NAMED`
+    /// named clients.
     pub(super) fn clients_at_end(&self, w: &Vector, absent: &Absent) -> Vec<ClientAtEnd> {
         let spec = &self.spec;
         let clients = self.shares.clients();
@@ -68,12 +69,12 @@ impl Evaluator<'_> {
         in_order(self.threads, clients, judge)
     }
 
-    /// The model after a client's epochs of fine-tuning; `None` if it diverged.
+    /// Fine-tunes the model on a client's data. Returns `None` if training diverged.
     fn tuned(&self, client: usize, w: &Vector) -> Option<Vector> {
         let effort = Effort { epochs: Some(self.spec.evaluation.tuned), ..Effort::default() };
         let spec = Arc::new(self.spec.for_effort(&effort));
         let job = TrainJob {
-            // The draws of a round that no client has trained in.
+            // Use an unused round number to get fresh random batches.
             round: spec.rounds,
             lr: spec.local.lr,
             model: Arc::clone(w),
@@ -99,8 +100,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// Held-out examples of each client: its own where the data say whose they are, else some with its mix of labels, else an
-/// equal part.
+/// Selects each client's held-out examples. Uses its own examples if the data set records owners, otherwise a
+/// sample that matches its label distribution, otherwise an equal shard.
 fn held_out_parts(evaluator: &Evaluator<'_>, test: &Dataset) -> Vec<Vec<usize>> {
     let shares = evaluator.shares;
     let clients = evaluator.shares.clients();

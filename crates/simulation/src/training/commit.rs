@@ -1,4 +1,5 @@
-//! Committing a round: means, [`close_round`], client states, evaluation, the line of `metrics.jsonl`.
+//! Commits a round: computes the means, calls [`close_round`], updates client state, evaluates and builds the
+//! metrics record.
 
 use super::{Line, SimulationError, client_index, private::Released, server::Server};
 use algorithms::{
@@ -14,7 +15,7 @@ use proto::spec::EvaluationSpec;
 use std::{convert::Infallible, sync::Arc};
 
 impl Server<'_> {
-    /// Commits a round, given the machine's [`Action::Commit`]; returns the round's line.
+    /// Handles the state machine's [`Action::Commit`] and returns the round's metrics record.
     pub(super) fn commit(
         &mut self,
         action: Action,
@@ -56,7 +57,7 @@ impl Server<'_> {
         Ok(Some(Line::new(metrics)))
     }
 
-    /// Writes into the line of the committed round how good its model is, if that is due.
+    /// Adds central evaluation results to the record, if evaluation is due.
     pub(super) fn evaluate(&self, line: &mut Line) -> Result<(), SimulationError> {
         let EvaluationSpec { central, every, .. } = self.spec.evaluation;
         if central && is_due(every, line.metrics.round, self.spec.rounds) {
@@ -65,8 +66,8 @@ impl Server<'_> {
         Ok(())
     }
 
-    /// Tells whether clients may train before the committed round is evaluated and stored: they read nothing from the
-    /// store, and share no paid provider, model process or GPU with the evaluation.
+    /// Returns true if the next round may train while this one is evaluated and stored. Clients must not read
+    /// from the store, or share a provider, model process or GPU with the evaluation.
     pub(super) fn lets_clients_ahead(&self) -> bool {
         let reads_store = self.spec.has_client_state(self.algorithm) || !self.algorithm.recalled().is_empty();
         let is_shared = self.evaluator.trained_by.is_some()
@@ -75,7 +76,8 @@ impl Server<'_> {
         self.spec.asynchronous.is_none() && !reads_store && !is_shared
     }
 
-    /// Takes over what the evaluated rounds have shown. `round` is the last one: its model is the present one.
+    /// Applies the state machine's best-round selection. `round` is the latest round, which produced the
+    /// current model.
     pub(super) fn select(&mut self, round: u64, selection: &Selection) {
         if selection.best().is_some_and(|best| best.round == round) {
             self.best = Some(Arc::clone(&self.vectors[MODEL]));

@@ -1,31 +1,31 @@
-//! Why a simulation does not come to its end.
+//! The error type of the simulator.
 
 use std::path::PathBuf;
 
-/// Why a simulation cannot start or go on.
+/// Reason why a simulation cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum SimulationError {
-    /// The run file and the clients do not fit together.
+    /// The run file does not match the clients or data.
     #[error("{0}")]
     Setup(String),
     /// A file cannot be read or written.
     #[error("{}: {detail}", path.display())]
     File {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The fault.
+        /// Description of the failure.
         detail: String,
     },
     /// The store failed.
     #[error("{0}")]
     Store(#[from] coordinator::StoreError),
-    /// The simulation was told to stop, and can go on.
+    /// The simulation was stopped on request and can be resumed.
     #[error("stopped after {rounds} rounds; the same command goes on from there")]
     Stopped {
-        /// Rounds that are committed.
+        /// Number of committed rounds.
         rounds: u64,
     },
-    /// The run ended without its rounds.
+    /// The run failed before completing its rounds.
     #[error("the run failed: {0}")]
     Failed(String),
 }

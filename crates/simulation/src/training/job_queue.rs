@@ -1,8 +1,7 @@
-//! Between the round and the client threads: orders by the virtual time of their arrival, results that wait
-//! for their turn.
+//! The queue between the event loop and the client threads, ordered by virtual arrival time.
 //!
-//! Client threads take the earliest order first, and no more than a window ahead of what was taken back: memory
-//! holds that many results, however large the cohort is.
+//! Client threads take the earliest assignment first, and run at most a fixed window ahead of the consumed
+//! results. Memory use therefore does not depend on the cohort size.
 
 use super::client_thread::{Order, Report};
 use std::{
@@ -13,7 +12,7 @@ use std::{
     },
 };
 
-/// Virtual time of arrival, and a number that makes it unique.
+/// Virtual arrival time, and a sequence number that breaks ties.
 pub(super) type Key = (u64, u64);
 
 /// State that the threads share under the queue's lock.
@@ -22,12 +21,12 @@ struct QueueState {
     todo: BTreeMap<Key, Order>,
     running: BTreeMap<Key, Arc<AtomicBool>>,
     done: BTreeMap<Key, Report>,
-    /// Cancelled orders that a client thread still works on.
+    /// Cancelled assignments that a client thread is still running.
     dropped: BTreeSet<Key>,
     closed: bool,
 }
 
-/// Queue of the orders that client threads carry out, with their results.
+/// Queue of assignments for the client threads, with their results.
 #[derive(Debug)]
 pub(super) struct JobQueue {
     state: Mutex<QueueState>,
@@ -36,7 +35,7 @@ pub(super) struct JobQueue {
 }
 
 impl JobQueue {
-    /// Makes an empty queue for so many client threads.
+    /// Creates an empty queue for `threads` client threads.
     pub(super) fn new(threads: usize) -> Self {
         Self { state: Mutex::default(), changed: Condvar::new(), window: 2 * threads }
     }
@@ -45,13 +44,13 @@ impl JobQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an order.
+    /// Adds an assignment.
     pub(super) fn push(&self, key: Key, order: Order) {
         self.state().todo.insert(key, order);
         self.changed.notify_all();
     }
 
-    /// Cancels an order, whose result is dropped.
+    /// Cancels an assignment and discards its result.
     pub(super) fn cancel(&self, key: Key) {
         let mut state = self.state();
         state.todo.remove(&key);
@@ -64,7 +63,7 @@ impl JobQueue {
         self.changed.notify_all();
     }
 
-    /// Waits for the result of an order.
+    /// Waits for the result of an assignment.
     pub(super) fn take(&self, key: Key) -> Report {
         let mut state = self.state();
         loop {
@@ -76,7 +75,8 @@ impl JobQueue {
         }
     }
 
-    /// The next order for a client thread, and whether it was cancelled; `None` when the simulation is over.
+    /// Waits for the next assignment and returns it with its cancellation flag. Returns `None` once the queue
+    /// is closed.
     pub(super) fn next(&self) -> Option<(Key, Order, Arc<AtomicBool>)> {
         let mut state = self.state();
         loop {
@@ -94,7 +94,7 @@ impl JobQueue {
         }
     }
 
-    /// Takes the result of an order from its client thread.
+    /// Stores the result of an assignment.
     pub(super) fn done(&self, key: Key, report: Report) {
         let mut state = self.state();
         state.running.remove(&key);
@@ -116,7 +116,7 @@ impl JobQueue {
 }
 
 impl QueueState {
-    /// The earliest order, if there is room for its result, or if what fills the room arrives later.
+    /// Returns the earliest assignment if the window has room, or if it precedes everything in the window.
     fn startable(&self, window: usize) -> Option<Key> {
         let (key, _) = self.todo.first_key_value()?;
         let others = [self.running.keys().next(), self.done.keys().next()];

@@ -1,5 +1,5 @@
-//! Evaluation of the server's vectors: on the whole held-out set, and by each client on its share of it, together with
-//! its personal model. Nothing is changed here.
+//! Evaluates the global model on the whole held-out set, and the global and personalised models on each
+//! client's shard. Evaluation changes no state.
 
 use super::{
     Evaluation, Line, SimulationError, client_index,
@@ -31,7 +31,7 @@ use std::{
 };
 use training::{EvaluateJob, Measured, Scores, buffers, details, measure, personal_model};
 
-/// Held-out examples, and the model and threads that measure weights on them.
+/// Evaluates models on held-out data.
 #[derive(Debug)]
 pub(super) struct Evaluator<'a> {
     pub(super) spec: Arc<RunSpec>,
@@ -40,7 +40,7 @@ pub(super) struct Evaluator<'a> {
     /// Training examples of each client.
     pub(super) shares: &'a Shares,
     pub(super) test: Option<&'a Dataset>,
-    /// Held-out examples by which each client is judged.
+    /// Held-out examples of each client.
     pub(super) held_out: Option<&'a Shares>,
     pub(super) threads: usize,
     pub(super) states: &'a Mutex<States>,
@@ -49,13 +49,13 @@ pub(super) struct Evaluator<'a> {
     pub(super) trained_by: Option<&'a (OwnModels, OwnModel)>,
 }
 
-/// Scores as the machine takes them.
+/// Converts scores to the state machine's type.
 fn sums(Scores { predictions, correct, loss_sum }: Scores) -> Federated {
     Federated { predictions, correct, loss_sum }
 }
 
 impl Evaluator<'_> {
-    /// The evaluation of the committed model.
+    /// Builds the evaluation job for the committed model.
     fn committed_model(&self, server: &Vectors) -> EvaluateJob {
         EvaluateJob {
             spec: Arc::clone(&self.spec),
@@ -64,7 +64,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Writes into a round's line how good the server's vectors are on the held-out set.
+    /// Evaluates the server's vectors on the held-out set and writes the results to `line`.
     pub(super) fn judge(&self, server: &Vectors, line: &mut Line) -> Result<(), SimulationError> {
         if let Some(found) = self.judge_named(server)? {
             (line.metrics.eval_loss, line.metrics.eval_accuracy) = (found.value(LOSS), found.value(ACCURACY));
@@ -90,7 +90,7 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    /// Assessment of one of the server's vectors; `None` if there is no such vector or no held-out set.
+    /// Evaluates one server vector. Returns `None` if the vector or the held-out set is missing.
     fn assess(&self, server: &Vectors, vector: &str) -> Result<Option<Assessment>, SimulationError> {
         let Some(w) = server.get(vector) else { return Ok(None) };
         let Some(test) = self.test.filter(|test| !test.is_empty()) else { return Ok(None) };
@@ -101,8 +101,7 @@ impl Evaluator<'_> {
         assessed.map(Some).map_err(|error| SimulationError::Failed(format!("evaluation: {error}")))
     }
 
-    /// Metrics on the held-out examples of a model that has names for them: one of somebody's own, or one that predicts a
-    /// number.
+    /// Computes the named metrics of a custom or regression model. Returns `None` for other models.
     fn judge_named(&self, server: &Vectors) -> Result<Option<evaluation::Metrics>, SimulationError> {
         let judged = match (self.trained_by, self.test.filter(|test| !test.is_empty())) {
             (Some((_, own)), _) if own.test.is_empty() => return Ok(None),
@@ -119,7 +118,7 @@ impl Evaluator<'_> {
 
     fn spread(&self, found: &Assessment) -> Option<Spread> {
         let hits = found.sample.hits();
-        // A model that has diverged makes predictions that are none.
+        // A diverged model can produce invalid predictions, which the sample omits.
         let has_all = hits.len() as u64 == found.predictions;
         if let (Some(PartitionSpec::Natural {}), Some(held_out), true) =
             (&self.spec.data.partition, self.held_out, has_all)
@@ -130,7 +129,7 @@ impl Evaluator<'_> {
         Spread::of(expected_accuracies(&found.confusion, self.shares.histograms()?))
     }
 
-    /// Evaluation of the present model.
+    /// Returns the full evaluation of the current model.
     pub(super) fn evaluation(&self, server: &Vectors) -> Result<Option<Evaluation>, SimulationError> {
         if let Some(found) = self.judge_named(server)? {
             return Ok(Some(Evaluation {
@@ -154,7 +153,7 @@ impl Evaluator<'_> {
         }))
     }
 
-    /// The reports of clients, by name, in this order.
+    /// Evaluates the named clients and returns their reports in the same order.
     pub(super) fn judge_clients(&self, server: &Vectors, asked: &[(String, u64)]) -> Vec<Evaluated> {
         let clients = self.shares.clients();
         let seed = self.spec.division_seed();
@@ -194,7 +193,8 @@ impl Evaluator<'_> {
         }
     }
 
-    /// A client's own model; `None`: the run has no personal models, or the client's state cannot be read.
+    /// Builds the evaluation job for a client's personalised model. Returns `None` if the run has none or the
+    /// client's state is unreadable.
     fn personal(&self, server: &Vectors, client: usize) -> Option<EvaluateJob> {
         if !self.spec.has_personal_models(self.algorithm) {
             return None;

@@ -1,7 +1,8 @@
-//! Clients that lie, for experiments with combiners: who they are follows from the seed.
+//! Byzantine clients, for experiments with robust aggregation. The seed determines which clients are
+//! Byzantine.
 //!
-//! Those that conspire know every honest update of the round: theirs arrive after all others, and the
-//! honest ones stay in memory until then.
+//! Colluding attackers see every honest update of the round. Their updates arrive last, and the honest
+//! updates stay in memory until then.
 
 use super::{SimulationError, client_index, client_name};
 use algorithms::{Vectors, cohort, combine::attacks::Attack, seed};
@@ -9,19 +10,19 @@ use data::Dataset;
 use proto::spec::{AttackKind, RunSpec};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// The liars of a run, and what they know of the open round.
+/// The Byzantine clients of a run, and their knowledge of the open round.
 #[derive(Debug)]
 pub(super) struct Liars {
     kind: AttackKind,
     who: BTreeSet<usize>,
     round: u64,
-    /// How many of them were asked.
+    /// Byzantine clients assigned to the open round.
     asked: BTreeSet<usize>,
     honest: Vec<Vectors>,
 }
 
 impl Liars {
-    /// Byzantine clients of a run; `None`: there are none.
+    /// Selects the Byzantine clients, or returns `None` if the run has no attack.
     pub(super) fn of(
         spec: &RunSpec,
         clients: usize,
@@ -40,7 +41,7 @@ impl Liars {
         Ok(Some(Self { kind: attack.kind, who, round: 0, asked: BTreeSet::new(), honest: Vec::new() }))
     }
 
-    /// Clients that train on labels turned round.
+    /// Returns the clients that train on flipped labels.
     pub(super) fn flipped(&self) -> BTreeSet<usize> {
         if self.kind == AttackKind::LabelFlip { self.who.clone() } else { BTreeSet::new() }
     }
@@ -55,7 +56,7 @@ impl Liars {
         }
     }
 
-    /// Notes that a client is asked; tells whether it conspires, and so waits for all honest updates.
+    /// Records that a client was assigned. Returns true if it colludes and must wait for all honest updates.
     pub(super) fn ask(&mut self, client: usize, round: u64) -> bool {
         self.enter(round);
         if !self.who.contains(&client) {
@@ -65,7 +66,7 @@ impl Liars {
         self.conspire()
     }
 
-    /// Upload that arrives from a client that has `upload`.
+    /// Returns the upload that a client actually sends: a forgery for an attacker, and `upload` otherwise.
     pub(super) fn forge(&mut self, client: usize, round: u64, upload: Vectors) -> Vectors {
         self.enter(round);
         let AttackKind::Forge(attack) = self.kind else { return upload };

@@ -1,27 +1,29 @@
-//! A line of a simulation's `metrics.jsonl`: the coordinator's, and what only a simulation can know.
+//! The `metrics.jsonl` record of a federated simulation: the coordinator's metrics plus some that only a
+//! simulation can compute.
 
 use proto::event::Metrics;
 use serde::{Deserialize, Serialize};
 
-/// One round. Every field but those of [`Metrics`] is null where the round was not evaluated.
+/// Metrics of one round. Fields other than [`Metrics`] are null if the round was not evaluated.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Line {
-    /// Line of a coordinator; `seconds` are virtual.
+    /// The metrics that a real coordinator records. `seconds` is virtual time.
     #[serde(flatten)]
     pub metrics: Metrics,
     /// Top-1 ℓ2 calibration error on the held-out set, debiased.
     #[serde(default)]
     pub ece: Option<f64>,
-    /// Start of its 95 % confidence interval.
+    /// Lower end of the 95 % confidence interval of `ece`.
     #[serde(default)]
     pub ece_low: Option<f64>,
-    /// End of its 95 % confidence interval.
+    /// Upper end of the 95 % confidence interval of `ece`.
     #[serde(default)]
     pub ece_high: Option<f64>,
-    /// Accuracy of each client on its own held-out examples, or as its mix of labels lets expect; mean over clients.
+    /// Mean accuracy across clients, measured on their held-out examples or estimated from their label
+    /// distributions.
     #[serde(default)]
     pub client_accuracy: Option<f64>,
-    /// Mean accuracy over the tenth of the clients that fares worst.
+    /// Mean accuracy of the worst 10 % of clients.
     #[serde(default)]
     pub client_accuracy_worst_decile: Option<f64>,
     /// Variance of the accuracy over clients.
@@ -30,7 +32,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// A round that was not evaluated yet.
+    /// Creates the record of a round that has not been evaluated yet.
     pub fn new(metrics: Metrics) -> Self {
         Self {
             metrics,

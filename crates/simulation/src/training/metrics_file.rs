@@ -1,5 +1,5 @@
-//! `metrics.jsonl`, written line by line: whoever wants to may follow it. A simulation that goes on drops
-//! the lines of rounds that it does again.
+//! Writes `metrics.jsonl` one line at a time, so that other processes can follow it. A resumed simulation
+//! drops the records of the rounds that it repeats.
 
 use super::SimulationError;
 use serde::{Serialize, de::DeserializeOwned};
@@ -9,10 +9,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file's name.
+/// Name of the metrics file.
 const METRICS: &str = "metrics.jsonl";
 
-/// The lines so far.
+/// The open metrics file and the records written so far.
 #[derive(Debug)]
 pub(crate) struct Metrics<L> {
     path: PathBuf,
@@ -21,7 +21,7 @@ pub(crate) struct Metrics<L> {
 }
 
 impl<L: Serialize + DeserializeOwned> Metrics<L> {
-    /// Opens the file of a folder; keeps the lines of the first `rounds` rounds.
+    /// Opens the metrics file in `folder`, keeping only the first `rounds` records.
     pub(crate) fn open(folder: &Path, rounds: u64) -> Result<Self, SimulationError> {
         let path = folder.join(METRICS);
         let old = if rounds > 0 { std::fs::read_to_string(&path) } else { Ok(String::new()) };
@@ -44,7 +44,7 @@ impl<L: Serialize + DeserializeOwned> Metrics<L> {
         Ok(Self { path, file, lines })
     }
 
-    /// Adds a line.
+    /// Appends a record.
     pub(crate) fn append(&mut self, line: L) -> Result<(), SimulationError> {
         let written = serde_json::to_string(&line)
             .map_err(std::io::Error::from)

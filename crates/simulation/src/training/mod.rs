@@ -1,20 +1,19 @@
-//! Federated training in one process: the coordinator's round machine, its vetting, fold and store, the
-//! worker's local run and engine, and a virtual clock instead of sockets.
+//! Simulates federated training in one process. It uses the real coordinator's state machine, validation,
+//! aggregation and store, and the real worker's training code. A virtual clock replaces the network.
 //!
 //! ```text
 //! machine ──Assign──▶ job queue (by virtual arrival) ──▶ client threads: state, plan, local run, finish
 //!    ▲                                                        │
-//!    └── Update ◀── vet, fold ◀── in order of arrival ────────┘      Commit ──▶ means, rule, states, store
+//!    └── Update ◀── validate, accumulate ◀── arrival order ───┘      Commit ──▶ means, algorithm, states, store
 //! ```
 //!
-//! A client that is not training is an entry of an index and, if the algorithm keeps state, a state in
-//! memory or in a file. Whole clients run side by side, one thread each; uploads are taken in the order of
-//! their virtual arrival and folded in integers, so that threads cannot change a byte. With the cohort,
-//! the shares and the seed of a real federation whose workers are called `worker-1`, `worker-2`, … the
-//! models have the real one's digests.
+//! An idle client is only an index entry, plus its state in memory or in a file if the algorithm has any.
+//! Clients train in parallel, each on one thread. Uploads are processed in virtual arrival order and
+//! accumulated as integers, so results do not depend on the thread count. Model digests match those of a real
+//! federation with the same cohort, shards and seed whose workers are named `worker-1`, `worker-2`, ….
 //!
-//! Time is virtual: a local step takes [`STEP_MS`], on slow clients (`[stragglers]`) a multiple of it, nothing
-//! else takes any.
+//! A local step takes [`STEP_MS`] of virtual time, or a multiple of it on slow clients (`[stragglers]`).
+//! Everything else is instantaneous.
 
 mod absent;
 mod aggregation;
@@ -62,58 +61,58 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 /// Milliseconds of virtual time that a local step takes.
 pub const STEP_MS: u64 = 10;
-/// Clients' names before their number, from 1: those of the demo's workers.
+/// Prefix of client names, which is followed by a one-based number as in the demo.
 pub const CLIENT: &str = "worker-";
 
-/// A simulation to be run.
+/// Inputs and options of a simulation.
 #[derive(Debug, Clone)]
 pub struct Setup {
-    /// The run.
+    /// The run specification.
     pub spec: RunSpec,
     /// Number of clients, at least 1.
     pub clients: usize,
-    /// Training examples, which are divided among them.
+    /// Training examples, which are partitioned across the clients.
     pub train: Dataset,
     /// Held-out examples, on which the model is evaluated.
     pub test: Option<Dataset>,
-    /// Clients that run side by side, at least 1. Results do not depend on it.
+    /// Number of clients that train in parallel, at least 1. Results do not depend on it.
     pub threads: usize,
-    /// Folder that the simulation writes to. One that was interrupted there goes on.
+    /// Output folder. An interrupted simulation in this folder is resumed.
     pub folder: PathBuf,
-    /// Device of local runs and evaluations; side by side on one GPU, too.
+    /// Device for training and evaluation. Several clients can share one GPU.
     pub placement: Placement,
-    /// Least time between two checkpoints; zero: after every round. Results do not depend on it.
+    /// Minimum time between checkpoints. Zero writes one after every round. Results do not depend on it.
     pub checkpoint: Duration,
     /// Bytes of client state that may stay in memory. Results do not depend on it.
     pub memory: u64,
-    /// Whether noise and secret draws follow from the run's seed, so that they protect nobody: for tests.
+    /// Derives noise and secret sampling from the run's seed. This is for tests and gives no privacy.
     pub reproducible_noise: bool,
-    /// When it stops before its end.
+    /// Condition for stopping early.
     pub stop: Stop,
-    /// Trainer of a model of somebody's own; `spec`, `train` and `test` are then the model's.
+    /// A custom model and its processes. If set, `spec`, `train` and `test` must come from that model.
     pub own: Option<Arc<(OwnModels, OwnModel)>>,
-    /// Whoever answers for a model that is asked and not computed.
+    /// Provider that answers queries to a black-box model.
     pub answers: Option<Arc<dyn Answers>>,
 }
 
-/// Events, for whoever watches.
+/// Progress notification from a federated simulation.
 #[derive(Debug, Clone, Copy)]
 pub enum Notice<'a> {
-    /// Goes on after so many rounds.
+    /// The simulation has started or resumed.
     Started {
-        /// Rounds that are committed.
+        /// Number of rounds already committed.
         rounds: u64,
     },
-    /// Event of a coordinator's log.
+    /// An event that a real coordinator would log.
     Event(&'a RunEvent),
-    /// A round is over.
+    /// A round has finished.
     Round(&'a Line),
 }
 
-/// A finished simulation.
+/// Result of a finished federated simulation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Outcome {
-    /// Lines of `metrics.jsonl`.
+    /// The records in `metrics.jsonl`.
     pub lines: Vec<Line>,
     /// The final model's digest.
     pub digest: Digest,
@@ -121,42 +120,44 @@ pub struct Outcome {
     pub model: Vec<u8>,
     /// Averages of the model, by name, in the same format.
     pub averages: BTreeMap<String, Vec<u8>>,
-    /// The best round and its model, in a run that asks for it.
+    /// The best round and its model, if the run tracks it.
     pub best: Option<BestModel>,
     /// Why the run stopped before its last round.
     pub stopped: Option<String>,
-    /// Scalars in it.
+    /// Number of model parameters.
     pub parameters: usize,
-    /// How good it is.
+    /// Evaluation of the final model.
     pub evaluation: Option<Evaluation>,
-    /// How good it is for each client; empty where the run does not ask and nobody has named them.
+    /// Per-client evaluation of the final model. Empty unless the run requests it or the data set names its
+    /// clients.
     pub clients: Vec<ClientAtEnd>,
 }
 
-/// How good a final model is.
+/// Evaluation results of the final model.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Evaluation {
-    /// Share of right predictions on the held-out set.
+    /// Accuracy on the held-out set.
     pub accuracy: Option<f64>,
-    /// Mean loss there.
+    /// Mean loss on the held-out set.
     pub loss: Option<f64>,
-    /// Accuracy of clients on held-out examples of their own, or as their mix of labels lets expect.
+    /// Distribution of client accuracies, measured on their held-out examples or estimated from their label
+    /// distributions.
     pub clients: Option<Spread>,
     /// Top-1 calibration.
     pub calibration: Option<Calibration>,
-    /// Classes that were taken for each other; absent for text.
+    /// Confusion matrix, or `None` for text.
     pub confusion: Option<Confusion>,
-    /// Area under the ROC curve of each class, if there are few.
+    /// Area under the ROC curve for each class. Empty if there are too many classes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auc: Vec<Option<f64>>,
 }
 
-/// The name of a client, from its number from 0.
+/// Returns the name of the client with a zero-based index.
 pub fn client_name(index: usize) -> String {
     format!("{CLIENT}{}", index + 1)
 }
 
-/// The number of a client, from its name.
+/// Returns the zero-based index of the client with this name.
 fn client_index(name: &str) -> Option<usize> {
     name.strip_prefix(CLIENT)?.parse::<usize>().ok()?.checked_sub(1)
 }

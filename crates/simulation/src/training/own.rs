@@ -1,7 +1,7 @@
-//! Models of somebody's own in a simulation: a few processes that answer for as many clients as there are.
+//! Custom models in a simulation. A small pool of processes serves any number of clients.
 //!
-//! Nothing about a client stays in a process, so that any of them may serve any client, and memory is that of the
-//! processes.
+//! Processes keep no per-client state. Any process can serve any client, and memory use depends only on the
+//! pool size.
 
 use algorithms::{Vector, evaluation::Metrics};
 use data::{Dataset, Split};
@@ -15,7 +15,7 @@ use training::{
     objective::{Anatomy, ClientData, Objective, ObjectiveTrainer, Process, TensorInfo},
 };
 
-/// Processes of a model, each with all of the data.
+/// A pool of processes that serve a custom model. Each has access to all the data.
 #[derive(Debug)]
 pub struct OwnModels {
     idle: Mutex<Vec<ObjectiveTrainer<Process>>>,
@@ -23,24 +23,24 @@ pub struct OwnModels {
     processes: usize,
 }
 
-/// Facts of a model that a simulation needs before its first round.
+/// Metadata and initial weights of a custom model, which a simulation needs before its first round.
 #[derive(Debug, Clone)]
 pub struct OwnModel {
-    /// The run, with what the model is made of.
+    /// The run specification, completed with the model's tensor layout.
     pub spec: RunSpec,
     /// Weights before any training.
     pub initial: Vector,
     /// Buffers before any training.
     pub buffers: Vector,
-    /// Examples to be divided; of each, the class is known at most.
+    /// Placeholder training examples for partitioning. They carry at most a class label.
     pub train: Dataset,
     /// Held-out examples.
     pub test: Dataset,
-    /// If the model has a data set for each client: where they begin.
+    /// Layout of the per-client data sets, if the model provides them.
     natural: Option<Natural>,
 }
 
-/// Data sets of clients, end to end.
+/// Layout of the concatenated per-client data sets.
 #[derive(Debug, Clone, Default)]
 struct Natural {
     /// Start of each client's examples in [`OwnModel::train`].
@@ -49,7 +49,7 @@ struct Natural {
     held_out: Vec<usize>,
 }
 
-/// Client of a simulation, and its examples by their numbers in [`OwnModel::train`].
+/// A simulated client, with the indices of its examples in [`OwnModel::train`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Member<'a> {
     pub(super) name: &'a str,
@@ -58,14 +58,16 @@ pub(super) struct Member<'a> {
 }
 
 impl OwnModels {
+    /// Creates a pool from running processes.
+    ///
     /// # Panics
-    /// Without a process.
+    /// Panics if `processes` is empty.
     pub fn new(processes: Vec<ObjectiveTrainer<Process>>) -> Self {
         assert!(!processes.is_empty(), "a model needs a process");
         Self { processes: processes.len(), idle: Mutex::new(processes), returned: Condvar::new() }
     }
 
-    /// Clients that can train side by side.
+    /// Returns the number of processes, which limits how many clients train in parallel.
     pub fn processes(&self) -> usize {
         self.processes
     }
@@ -82,17 +84,17 @@ impl OwnModels {
         done
     }
 
-    /// Opens the model of a run for so many clients.
+    /// Opens the model of a run with `clients` clients.
     ///
     /// # Errors
-    /// If the model cannot be made or does not tell what the run's division needs.
+    /// Fails if the model cannot be created or lacks information that the partition needs.
     pub fn open(&self, spec: &RunSpec, clients: usize) -> Result<OwnModel, TrainError> {
         self.lend(|process| {
             let anatomy = process.open_model(spec)?.clone();
             let model = process.objective();
             let mut initial = model.initial(spec.seed)?;
             let buffers = initial.split_off(anatomy.trained.iter().map(TensorInfo::scalars).sum());
-            // A model that has a data set for each client has none without a client.
+            // A model with per-client data sets fails this request, because it names no client.
             let shared = model.examples(None, Split::Train);
             let (train, natural) = match shared {
                 Ok(examples) => (divisible(model, spec, examples)?, None),
@@ -113,7 +115,7 @@ impl OwnModels {
         })
     }
 
-    /// Does a client's local run.
+    /// Runs a client's local training.
     pub(super) fn train(
         &self,
         model: &OwnModel,
@@ -134,8 +136,8 @@ impl OwnModels {
         self.lend(|process| process.train_client(job, client, go))
     }
 
-    /// How good a model is on held-out examples of the set that clients share: those of these numbers, or all. Where
-    /// each client has a data set of its own: on those of all clients together.
+    /// Evaluates a model on the given `rows` of the shared held-out set, or on all of it. With per-client
+    /// data sets, evaluates on all clients' held-out data.
     pub(super) fn judge(
         &self,
         model: &OwnModel,
@@ -153,7 +155,7 @@ impl OwnModels {
         Ok(all.into())
     }
 
-    /// How good a model is on what a client holds out itself.
+    /// Evaluates a model on one client's own held-out data set.
     pub(super) fn judge_own(&self, job: &EvaluateJob, client: usize) -> Result<Measured, TrainError> {
         let data = ClientData { name: "", number: Some(client), examples: None };
         self.lend(|process| process.measure_client(job, data))
@@ -161,13 +163,13 @@ impl OwnModels {
 }
 
 impl OwnModel {
-    /// Whether each client has a data set of its own.
+    /// Returns true if each client has its own data set.
     pub(super) fn has_own_data(&self) -> bool {
         self.natural.is_some()
     }
 }
 
-/// The run with what its model is made of.
+/// Returns `spec` completed with the model's tensor layout.
 fn completed(spec: &RunSpec, anatomy: &Anatomy, natural: bool) -> RunSpec {
     let mut spec = spec.clone();
     let named = |tensors: &[TensorInfo]| {
@@ -184,7 +186,7 @@ fn completed(spec: &RunSpec, anatomy: &Anatomy, natural: bool) -> RunSpec {
     spec
 }
 
-/// One data set for all clients, with classes if the division asks for them.
+/// Builds the shared placeholder data set, with labels if the partition needs them.
 fn divisible(model: &mut Process, spec: &RunSpec, examples: usize) -> Result<Dataset, TrainError> {
     let by_class = matches!(
         spec.data.partition,
@@ -193,7 +195,7 @@ fn divisible(model: &mut Process, spec: &RunSpec, examples: usize) -> Result<Dat
     Ok(Dataset::of_labels(if by_class { model.labels()? } else { vec![0; examples] }))
 }
 
-/// A data set for each client, end to end, and where each begins.
+/// Concatenates placeholders for the per-client data sets and records their offsets.
 fn natural(model: &mut Process, clients: usize) -> Result<(Dataset, Option<Natural>), TrainError> {
     let mut found = Natural::default();
     let mut owners = Vec::new();

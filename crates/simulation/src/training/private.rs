@@ -1,7 +1,8 @@
-//! A simulated private run: the coordinator's aggregator around the sum, and the ledger beside the metrics.
+//! Differential privacy in a simulation, with the coordinator's private aggregator and a ledger file next to
+//! the metrics.
 //!
-//! A simulation tells how good a private run would be and what it would cost. Its noise is as secret as a real
-//! run's ([`super::secrets`]), so that the model that comes out of it keeps the promise.
+//! A simulation shows the utility and privacy cost of a private run. Its noise is as secret as in a real run
+//! ([`super::secrets`]), so the resulting model has the same guarantee.
 
 use super::{SimulationError, secrets::Secrets};
 use algorithms::{Algorithm, RoundFacts, Vectors};
@@ -28,27 +29,27 @@ pub(super) struct PrivateRun<'a> {
     path: PathBuf,
 }
 
-/// Release of a round.
+/// The privacy outcome of a round.
 #[derive(Debug)]
 pub(super) enum Released {
-    /// Means without noise: the run promises nothing.
+    /// The run is not private, so no noise is added.
     Open,
-    /// Clients have added the noise; ε so far.
+    /// Clients have already added the noise. Holds the ε spent so far.
     Paid(f64),
-    /// The sum with noise.
+    /// The coordinator has added noise to the sum.
     Noised {
         /// Means with noise.
         means: Vectors,
-        /// Facts that the rule may know.
+        /// Round metadata that the algorithm may use without leaking information.
         facts: RoundFacts,
-        /// ε so far.
+        /// The ε spent so far.
         epsilon: f64,
-        /// Metrics of the round that are paid for.
+        /// Noisy round metrics that the privacy budget covers.
         told: Option<NoisyMetrics>,
     },
 }
 
-/// Aggregator of a run, if all of its rounds fit its budget.
+/// Creates the aggregator of a private run. Fails if the planned rounds exceed the budget.
 pub(super) fn aggregator(
     spec: &RunSpec,
     algorithm: &dyn Algorithm,
@@ -76,7 +77,7 @@ fn opened(aggregator: &PrivateAggregator, spec: &RunSpec) -> Journal {
     Journal::open(&spec.data.name, aggregator.spec().unit(), aggregator.spec().adjacency())
 }
 
-/// State of a private run before its first round.
+/// Returns the privacy state before the first round.
 pub(super) fn start(
     aggregator: &PrivateAggregator,
     secrets: &Secrets,
@@ -87,7 +88,7 @@ pub(super) fn start(
 }
 
 impl<'a> PrivateRun<'a> {
-    /// The ledger of a run that has done so many rounds as its record says: what they cost is known.
+    /// Rebuilds the ledger for the rounds that `record` has committed.
     pub(super) fn open(
         aggregator: &'a PrivateAggregator,
         folder: &Path,
@@ -106,7 +107,8 @@ impl<'a> PrivateRun<'a> {
         Ok(Self { aggregator, sum: None, run: record.id.clone(), journal, file, path })
     }
 
-    /// Adds an update to the sum of a private run; `None`: each client noises its own update, which is folded as usual.
+    /// Adds an update to the private sum. Returns `None` if clients add their own noise, in which case the
+    /// caller accumulates the update as usual.
     pub(super) fn add(
         &mut self,
         state: &PrivacyState,
@@ -132,7 +134,7 @@ impl<'a> PrivateRun<'a> {
         self.sum = None;
     }
 
-    /// Pays for a round and releases its means: ledger first.
+    /// Charges a round to the ledger and then releases its means.
     pub(super) fn release(
         &mut self,
         spec: &RunSpec,

@@ -1,5 +1,5 @@
-//! The source of a simulation's noise and secret draws: the operating system, once; kept beside the store
-//! while the simulation is not finished, so that one that was interrupted goes on with the same bits.
+//! The key for a simulation's noise and secret sampling. It comes from the operating system and is stored
+//! until the simulation finishes, so that a resumed run uses the same randomness.
 
 use super::{Setup, SimulationError};
 use algorithms::seed;
@@ -8,18 +8,18 @@ use privacy::sampler::Key;
 use rand_chacha::rand_core::Rng;
 use std::{fs, io::Write, path::Path};
 
-/// The secret's file name in the folder of what is in the making.
+/// Name of the key file in the state folder.
 const FILE: &str = "secret";
-/// Streams of a round: the server's, and one for each client.
+/// Stream ids for the server's and the clients' randomness within a round.
 const SERVER: u32 = 0;
 const CLIENTS: u32 = 1;
 
-/// The secret of a simulation.
+/// The root key of a simulation.
 #[derive(Debug, Clone)]
 pub(super) struct Secrets(Key);
 
 impl Secrets {
-    /// Opens the secret of a simulation which goes on, or draws a fresh one.
+    /// Loads the key of a resumed simulation, or generates a new one.
     pub(super) fn open(setup: &Setup, folder: &Path, goes_on: bool) -> Result<Self, SimulationError> {
         if setup.reproducible_noise {
             return Ok(Self::of_seed(setup.spec.seed));
@@ -47,17 +47,17 @@ impl Secrets {
         Self(Key::new(bits))
     }
 
-    /// Source of noise that is correlated over rounds.
+    /// Derives the secret for noise that is correlated across rounds.
     pub(super) fn stream(&self) -> Secret {
         Secret::new(self.bits(u64::MAX, SERVER, 0))
     }
 
-    /// The server's secret of a round.
+    /// Derives the server's secret for a round.
     pub(super) fn round(&self, round: u64) -> Secret {
         Secret::new(self.bits(round, SERVER, 0))
     }
 
-    /// A client's secret of a round.
+    /// Derives a client's key for a round.
     pub(super) fn client(&self, client: usize, round: u64) -> Key {
         Key::new(self.bits(round, CLIENTS, client as u32))
     }

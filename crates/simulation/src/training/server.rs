@@ -1,5 +1,5 @@
-//! The coordinator's side of a simulation: the server's vectors, the open round's updates and the record, with
-//! the coordinator's own store beneath.
+//! The coordinator side of a simulation: the server's vectors, the open round's updates and the run record.
+//! It uses the real coordinator's store.
 
 use super::{
     Line, STEP_MS, Setup, SimulationError, Stop,
@@ -40,16 +40,16 @@ use std::{
 };
 use training::{PrivacyPlan, ShareMaker, model_for, steps_of_round};
 
-/// Folder of an interrupted simulation; removed when a simulation is finished.
+/// Name of the checkpoint folder, which is removed when the simulation finishes.
 pub(crate) const STATE: &str = "state";
 const CLIENTS: &str = "clients";
 const STORE: &str = "store";
 
-/// The coordinator's side.
+/// State of the simulated coordinator.
 #[derive(Debug)]
 pub(super) struct Server<'a> {
     pub(super) spec: Arc<RunSpec>,
-    /// Metadata of a file of the model, about its data and its network.
+    /// Metadata about the data and network, written to exported model files.
     pub(super) notes: BTreeMap<String, String>,
     pub(super) algorithm: &'a dyn Algorithm,
     pub(super) model: &'a Model,
@@ -59,13 +59,13 @@ pub(super) struct Server<'a> {
     pub(super) states: &'a Mutex<States>,
     pub(super) record: RunRecord,
     pub(super) vectors: Vectors,
-    /// The model of the best round so far, in a run that asks for it.
+    /// The model of the best round so far, if the run tracks it.
     pub(super) best: Option<Vector>,
     pub(super) aggregation: Aggregation<'a>,
     pub(super) liars: Option<Liars>,
-    /// Slowness of each client: its time for a step as a multiple of the usual one.
+    /// Each client's step time, as a multiple of the standard step time.
     slowness: Vec<f64>,
-    /// Folder of what is in the making.
+    /// The checkpoint folder.
     pub(super) folder: PathBuf,
     pub(super) private: Option<PrivateRun<'a>>,
     pub(super) secrets: &'a Secrets,
@@ -74,13 +74,13 @@ pub(super) struct Server<'a> {
     /// Clients that were put into quarantine since the last checkpoint.
     pub(super) quarantined: Vec<String>,
     pub(super) stop: Stop,
-    /// Somebody who computes the server's step, where no formula says it.
+    /// External implementation of a custom algorithm's server step.
     pub(super) beside: Option<&'a dyn ServerStep>,
     checkpoint: Duration,
     written: Instant,
 }
 
-/// Parts that are opened before the threads start.
+/// Resources that are opened before the client threads start.
 #[derive(Debug)]
 pub(super) struct Opened {
     pub(super) algorithm: Box<dyn Algorithm>,
@@ -98,12 +98,12 @@ pub(super) struct Opened {
     record: RunRecord,
     vectors: Vectors,
     best: Option<Vector>,
-    /// Held-out examples, with the noise of the run.
+    /// Held-out examples, with the run's feature noise applied.
     test: Option<Dataset>,
 }
 
 impl Opened {
-    /// Checks the set-up, divides the data, and reads what an interrupted simulation left.
+    /// Validates the setup, partitions the data and loads any checkpoint.
     pub(super) fn new(
         setup: &Setup,
         paused: Option<&Paused>,
@@ -193,7 +193,7 @@ impl Opened {
         })
     }
 
-    /// The server over it.
+    /// Creates the simulated coordinator, which borrows these resources.
     pub(super) fn server<'a>(&'a self, setup: &'a Setup) -> Result<Server<'a>, SimulationError> {
         let record = self.record.clone();
         let spec = Arc::new(setup.spec.clone());
@@ -248,12 +248,13 @@ fn counted(record: &RunRecord) -> BTreeMap<usize, u64> {
     record.committed.iter().filter_map(|(name, round)| Some((client_index(name)?, *round))).collect()
 }
 
-/// Names of the clients that take part.
+/// Returns the names of the participating clients.
 fn members(clients: usize, absent: &Absent) -> impl Iterator<Item = String> {
     (0..clients).filter(|client| !absent.contains(client)).map(client_name)
 }
 
-/// A run before its first round, as the coordinator would submit it. `weights`: those of a model that is trained further.
+/// Builds the initial run record and vectors, as the coordinator does on submission. `weights` overrides the
+/// initial weights.
 fn fresh(
     setup: &Setup,
     model: &Model,
@@ -269,12 +270,12 @@ fn fresh(
     let vectors = vectors.map_err(|error| SimulationError::Setup(error.to_string()))?;
     let record = RunRecord {
         id: spec.name.clone(),
-        // Nobody leaves a simulation: it keeps no older states.
+        // Clients never leave a simulation, so no older states are retained.
         spec: spec.for_workers(),
         tensors: model.named_shapes(),
         vectors: digests(&vectors),
         length: vectors[MODEL].len() as u64,
-        // All are there from the first round on: what a coordinator comes to that waits for all.
+        // All clients are members from the first round, as with a coordinator that waits for all workers.
         members: members(*clients, absent).collect(),
         population_before: members(*clients, absent).count(),
         ..RunRecord::accepted(1, spec.clone())
@@ -287,7 +288,7 @@ impl Server<'_> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Milliseconds until the update of a client arrives that is asked now.
+    /// Returns the virtual milliseconds until the update of a newly assigned client arrives.
     pub(super) fn duration(&mut self, client: usize, round: u64) -> u64 {
         let time = |client| {
             let steps = if let ModelSpec::Flat { .. } = self.spec.model {
@@ -305,12 +306,12 @@ impl Server<'_> {
         (0..self.shares.clients()).map(time).max().unwrap_or(STEP_MS) + 1
     }
 
-    /// Makes durable what is committed, if it is time for it.
+    /// Writes a checkpoint of the committed state, if one is due or `now` is true.
     pub(super) fn checkpoint(&mut self, now: bool) -> Result<(), SimulationError> {
         if self.spec.asynchronous.is_some() {
             return Ok(());
         }
-        // Vectors that are recalled of a round must outlive it.
+        // Checkpoint every round if the algorithm resends vectors from earlier rounds.
         let due = now || !self.algorithm.recalled().is_empty() || self.written.elapsed() >= self.checkpoint;
         if !due {
             return Ok(());
@@ -318,7 +319,7 @@ impl Server<'_> {
         self.states().write()?;
         let mut put = BTreeSet::new();
         for (name, vector) in &self.vectors {
-            // The store counts how often a vector is put.
+            // The store counts references, so put each distinct vector only once.
             if put.insert(self.record.vectors[name]) {
                 self.store.blobs().put(vector)?;
             }
@@ -339,8 +340,8 @@ impl Server<'_> {
         Ok(())
     }
 
-    /// Vectors that a member of the cohort receives, those that it receives a second time (name and digest), and
-    /// the bytes of both: a vector that an assignment names twice travels once.
+    /// Returns the vectors for a cohort member, the names and digests of resent vectors, and the total
+    /// download size in bytes. Identical vectors count once.
     pub(super) fn payload(&self, committed: Option<u64>) -> (Vectors, Vec<(String, Digest)>, u64) {
         let names = std::iter::once(MODEL).chain(self.algorithm.down().iter().copied());
         let named = |name: &str| Some((name.to_owned(), Arc::clone(self.vectors.get(name)?)));
@@ -362,7 +363,7 @@ impl Server<'_> {
         (down, recalled, (sent.values().sum::<u64>() - saved) * 4)
     }
 
-    /// One of the server's vectors as a file; `average`: what it is one of.
+    /// Serialises a server vector as safetensors. `average` names the kind of weight average, if it is one.
     pub(super) fn safetensors(
         &self,
         vector: &str,
@@ -384,14 +385,14 @@ impl Server<'_> {
         let names: Vec<&str> = own.buffers.iter().map(|(name, _)| name.as_str()).collect();
         metadata.insert("buffers".to_owned(), serde_json::json!(names).to_string());
         let whole = ExternalModel { tensors: [&own.tensors[..], &own.buffers].concat(), ..own.clone() };
-        // Names and shapes are all that is needed; any input will do.
+        // Only tensor names and shapes matter here, so the input shape is arbitrary.
         let info = DataInfo::Features { dimension: 1, classes: 2 };
         let model = Model::new(&ModelSpec::External(whole), &info).map_err(failed)?;
         let values = [self.vectors[vector].as_slice(), buffers].concat();
         save_safetensors(&model, &values, &metadata).map_err(failed)
     }
 
-    /// The averages of the model that there are, as files.
+    /// Serialises each weight average of the model as safetensors.
     pub(super) fn averages(&self) -> Result<BTreeMap<String, Vec<u8>>, SimulationError> {
         let kept = Average::ALL.iter().filter(|which| self.vectors.contains_key(&which.vector()));
         kept.map(|which| {
@@ -402,10 +403,10 @@ impl Server<'_> {
     }
 }
 
-/// Removes the state from which a simulation in this folder would go on.
+/// Removes the checkpoint of the simulation in `folder`.
 ///
 /// # Errors
-/// Fails if the folder of the state cannot be removed.
+/// Fails if the checkpoint folder cannot be removed.
 pub fn remove_state(folder: &std::path::Path) -> Result<(), SimulationError> {
     let state: PathBuf = folder.join(STATE);
     files::remove_folder(&state).map_err(|error| SimulationError::file(state, error))

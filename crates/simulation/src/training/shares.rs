@@ -1,5 +1,7 @@
-//! The examples of each client: numbers of examples end to end, four bytes each, however many clients there
-//! are. Pixels are shared; a client's view of them exists while it runs.
+//! The partition of a data set into client shards.
+//!
+//! Shards are stored as concatenated example indices, at four bytes per example for any number of clients.
+//! The data itself is shared, and a client's view exists only while it trains.
 
 use super::{Setup, SimulationError, client_name};
 use algorithms::cohort::draw::Sampler;
@@ -7,22 +9,22 @@ use data::{DataInfo, Dataset, Division, FeatureNoise, divide, partition_held_out
 use proto::spec::{PartitionSpec, RunSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A division of a data set.
+/// A data set partitioned into client shards.
 #[derive(Debug, Clone)]
 pub struct Shares {
     data: Dataset,
     order: Vec<u32>,
     /// Client `i` holds `order[bounds[i]..bounds[i + 1]]`.
     bounds: Vec<u32>,
-    /// Clients whose labels are turned round.
+    /// Clients whose labels are flipped.
     flipped: BTreeSet<usize>,
-    /// Names that the data have for whoever each client is; empty without any.
+    /// Each client's names in the data set. Empty if the data set has none.
     names: Vec<Vec<String>>,
-    /// Noise on the inputs, but for whose they are.
+    /// Feature noise settings. The client index is filled in when they are applied.
     noise: Option<FeatureNoise>,
 }
 
-/// Noise that a run adds to the inputs of its clients; it stays when the division does.
+/// Returns the run's feature noise settings, which use the partition seed.
 pub(super) fn noise_of(spec: &RunSpec, clients: usize) -> Option<FeatureNoise> {
     let level = spec.data.noise;
     let noise = FeatureNoise { level, clients, client: None, seed: spec.division_seed() };
@@ -30,10 +32,10 @@ pub(super) fn noise_of(spec: &RunSpec, clients: usize) -> Option<FeatureNoise> {
 }
 
 impl Shares {
-    /// Divides the training examples of a run among its clients.
+    /// Partitions the training examples of a run across its clients.
     ///
     /// # Errors
-    /// If the run does not say how, or they cannot be divided so.
+    /// Fails if the run specifies no partition, or if the partition is impossible.
     pub fn of_run(spec: &RunSpec, train: &Dataset, clients: usize) -> Result<Self, SimulationError> {
         let division = spec.data.partition.as_ref().ok_or_else(|| {
             let text = "data.partition: missing; expected how the data is divided among the clients, e.g. { kind = \"iid\" }";
@@ -46,10 +48,10 @@ impl Shares {
         Ok(Self { noise: noise_of(spec, clients), ..shares })
     }
 
-    /// Divides a data set as the worker does.
+    /// Partitions a data set in the same way as a real worker.
     ///
     /// # Errors
-    /// If it cannot be divided so.
+    /// Fails if the partition is impossible.
     pub fn divide(
         data: &Dataset,
         division: &PartitionSpec,
@@ -61,7 +63,8 @@ impl Shares {
             .map_err(|error| SimulationError::Setup(error.to_string()))
     }
 
-    /// Divides the held-out examples `test` as the worker does; `None` if there are too few.
+    /// Partitions the held-out examples in the same way as a real worker. Returns `None` if there are too
+    /// few.
     pub(super) fn divide_held_out(setup: &Setup, test: &Dataset) -> Option<Self> {
         let Setup { spec, clients, train, .. } = setup;
         let division = spec.data.partition.as_ref()?;
@@ -86,39 +89,39 @@ impl Shares {
         shares
     }
 
-    /// Turns the labels of these clients round.
+    /// Flips the labels of these clients.
     pub(super) fn flip(&mut self, clients: BTreeSet<usize>) {
         self.flipped = clients;
     }
 
-    /// Numbers of a client's examples.
+    /// Returns the indices of a client's examples.
     pub(super) fn range(&self, client: usize) -> &[u32] {
         &self.order[self.bounds[client] as usize..self.bounds[client + 1] as usize]
     }
 
-    /// Number of clients.
+    /// Returns the number of clients.
     pub fn clients(&self) -> usize {
         self.bounds.len() - 1
     }
 
-    /// Names that the data have for whoever a client is.
+    /// Returns a client's names in the data set.
     pub fn names(&self, client: usize) -> &[String] {
         self.names.get(client).map_or(&[], Vec::as_slice)
     }
 
-    /// Examples of a client.
+    /// Returns the number of examples that a client holds.
     pub fn size(&self, client: usize) -> usize {
         self.range(client).len()
     }
 
-    /// A client's view of the data.
+    /// Returns a client's shard, with its feature noise and label flipping applied.
     pub fn of(&self, client: usize) -> Dataset {
         let indices: Vec<usize> = self.range(client).iter().map(|example| *example as usize).collect();
         let share = self.as_seen_by(client, self.data.subset(&indices));
         if self.flipped.contains(&client) { share.flipped() } else { share }
     }
 
-    /// Examples with the noise that a client has on its inputs.
+    /// Applies a client's feature noise to `examples`.
     pub(super) fn as_seen_by(&self, client: usize, examples: Dataset) -> Dataset {
         match self.noise {
             Some(noise) => examples.with_noise(FeatureNoise { client: Some(client), ..noise }),
@@ -126,7 +129,7 @@ impl Shares {
         }
     }
 
-    /// Share of each label that each client holds, by name, if the run's sampler asks for it.
+    /// Returns each client's label distribution by client name, if the run's sampler needs it.
     pub(super) fn label_shares(&self, spec: &RunSpec) -> BTreeMap<String, Vec<f64>> {
         let asked = matches!(spec.cohort.sampler, Some(Sampler::Diverse { .. }));
         let histograms = self.histograms().filter(|_| asked).into_iter().flatten();
@@ -137,7 +140,7 @@ impl Shares {
         histograms.enumerate().map(|(client, histogram)| (client_name(client), share(histogram))).collect()
     }
 
-    /// Examples of each class that each client holds; `None` for text.
+    /// Returns each client's class histogram, or `None` if the data has no class labels.
     pub fn histograms(&self) -> Option<impl Iterator<Item = Vec<u32>> + '_> {
         let labels = self.data.labels()?;
         let classes = self.data.class_histogram().len();

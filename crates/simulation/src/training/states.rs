@@ -1,9 +1,9 @@
-//! Client state of many clients: in memory while it fits, in files beyond that.
+//! Stores per-client algorithm state in memory, and spills to files beyond a budget.
 //!
-//! A file holds the state after one round and says so in its name, and the store's record says which
-//! round of a client counts: a state that was written and not committed is garbage, found by its name. Files
-//! have the worker's own format. They are not synced one by one: a killed simulation loses nothing, after a
-//! power cut a file may be damaged, which its checksum tells.
+//! Each file holds a client's state after one round and has that round in its name. The run record lists each
+//! client's committed round, so uncommitted files can be recognised and deleted. Files use the worker's
+//! format and are not synced individually. Killing the process loses nothing, and a checksum detects damage
+//! after a power failure.
 
 use super::{SimulationError, client_name};
 use algorithms::Vectors;
@@ -15,18 +15,18 @@ use std::{
 };
 use worker::client_state::{Durable, Owner, read_file, write_file};
 
-/// Place of a state.
+/// Where a client's state is stored.
 #[derive(Debug, Clone)]
 pub(super) enum Held {
-    /// Nowhere: zero.
+    /// The client has no state yet, which is treated as zero.
     Empty,
-    /// In memory, since that round.
+    /// In memory, with the round that produced it.
     Memory(u64, Vectors),
-    /// In a file, since that round.
+    /// In a file, with the round that produced it.
     File(u64),
 }
 
-/// Place of a client's state, and its client.
+/// The location and owner of a client's state.
 #[derive(Debug)]
 pub(super) struct StateLocation {
     held: Held,
@@ -40,13 +40,13 @@ pub(super) struct StateLocation {
 pub(super) struct States {
     folder: PathBuf,
     algorithm: String,
-    /// States of clients that were counted.
+    /// Committed states.
     current: BTreeMap<usize, Held>,
     /// States that the open round would leave.
     pending: BTreeMap<usize, Held>,
-    /// In memory and newer than the file.
+    /// Clients whose in-memory state has not been written to a file.
     dirty: BTreeSet<usize>,
-    /// To be removed once the store does not name them any more.
+    /// Files to delete once the store no longer refers to them.
     obsolete: Vec<PathBuf>,
     bytes: u64,
     budget: u64,
@@ -57,7 +57,8 @@ fn size(state: &Vectors) -> u64 {
 }
 
 impl States {
-    /// Opens a folder; `counted`: the last committed round of each client. Removes whatever else is there.
+    /// Opens the state folder and deletes uncommitted files. `counted` maps each client to its last committed
+    /// round.
     pub(super) fn open(
         folder: PathBuf,
         algorithm: &str,
@@ -91,14 +92,14 @@ impl States {
         Owner { worker: client_name(client), run: "simulation".into(), algorithm: self.algorithm.clone() }
     }
 
-    /// Place of a client's state; what is in a file is then read without holding anybody up.
+    /// Locates a client's state, so that the caller can read the file without holding the lock.
     pub(super) fn find(&self, client: usize) -> StateLocation {
         let held = self.current.get(&client).cloned().unwrap_or(Held::Empty);
         let round = if let Held::File(round) = held { round } else { 0 };
         StateLocation { held, path: path(&self.folder, client, round), owner: self.owner(client) }
     }
 
-    /// Takes the state that a client will keep if the round counts.
+    /// Stages the state that a client will keep if the round commits.
     pub(super) fn offer(&mut self, client: usize, round: u64, next: Vectors) -> Result<(), SimulationError> {
         let bytes = size(&next);
         if let Some(Held::Memory(_, again)) = self.pending.remove(&client) {
@@ -115,14 +116,14 @@ impl States {
         Ok(())
     }
 
-    /// The round is given up.
+    /// Discards all staged states.
     pub(super) fn give_up(&mut self) {
         for (client, held) in std::mem::take(&mut self.pending) {
             self.drop_held(client, held);
         }
     }
 
-    /// The round is committed with these clients.
+    /// Commits the staged states of these clients and discards the rest.
     pub(super) fn commit(&mut self, counted: impl Iterator<Item = usize>) {
         for client in counted {
             let Some(held) = self.pending.remove(&client) else { continue };
@@ -142,7 +143,7 @@ impl States {
         match held {
             Held::Empty => {}
             Held::File(round) => self.obsolete.push(path(&self.folder, client, round)),
-            // A checkpoint may have written it, too.
+            // A checkpoint may also have written this state to a file.
             Held::Memory(round, state) => {
                 self.bytes -= size(&state);
                 self.obsolete.push(path(&self.folder, client, round));
@@ -150,7 +151,7 @@ impl States {
         }
     }
 
-    /// Writes what only memory has, before the store names it.
+    /// Writes unsaved states to files. Must be called before the store refers to them.
     pub(super) fn write(&mut self) -> Result<(), SimulationError> {
         for client in std::mem::take(&mut self.dirty) {
             if let Some(Held::Memory(round, state)) = self.current.get(&client) {
@@ -160,10 +161,11 @@ impl States {
         Ok(())
     }
 
-    /// The store has named what [`Self::write`] wrote: older files are of no use.
+    /// Deletes obsolete files. Must be called after the store refers to the files from [`Self::write`].
     pub(super) fn clean(&mut self) {
         for file in self.obsolete.drain(..) {
-            // A state in memory was perhaps never written; a file that stays is removed at the next start.
+            // Ignore errors: the file may never have been written, and leftovers are removed at the next
+            // start.
             let _ = fs::remove_file(file);
         }
     }
@@ -183,7 +185,7 @@ fn write(path: &Path, owner: &Owner, round: u64, state: Vectors) -> Result<(), S
     written().map_err(|error| SimulationError::file(path, error))
 }
 
-/// Reads the state that [`States::find`] has found.
+/// Loads the state that [`States::find`] located.
 pub(super) fn load(location: StateLocation) -> Result<Vectors, SimulationError> {
     let StateLocation { held, path, owner } = location;
     match held {
@@ -231,7 +233,7 @@ mod tests {
             states.write().unwrap();
             states.clean();
             assert_eq!(files(folder.path()), BTreeSet::from(["3-0.state".to_owned()]));
-            // Killed after a write that the store did not name.
+            // Simulate a kill after a write that the store never recorded.
             states.offer(3, 1, state(3.0)).unwrap();
             states.commit([3].into_iter());
             states.write().unwrap();

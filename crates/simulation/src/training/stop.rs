@@ -1,4 +1,4 @@
-//! When a simulation stops before its end, between two rounds, so that it can go on later.
+//! Stops a simulation between rounds, so that it can be resumed later.
 
 use std::{
     sync::{
@@ -8,7 +8,8 @@ use std::{
     time::Instant,
 };
 
-/// A simulation stops at the first round that opens when this is due. Copies stand for the same thing.
+/// A stop request with an optional deadline. Once it is due, the simulation stops before its next round.
+/// Clones share the request.
 #[derive(Debug, Clone, Default)]
 pub struct Stop {
     at: Option<Instant>,
@@ -16,17 +17,17 @@ pub struct Stop {
 }
 
 impl Stop {
-    /// Due from that instant on.
+    /// Creates a signal that becomes due at `instant`, if given.
     pub fn at(instant: Option<Instant>) -> Self {
         Self { at: instant, said: Arc::default() }
     }
 
-    /// Makes it due.
+    /// Requests a stop.
     pub fn say(&self) {
         self.said.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it is time.
+    /// Returns true if a stop was requested or the deadline has passed.
     pub fn is_due(&self) -> bool {
         self.said.load(Ordering::Relaxed) || self.at.is_some_and(|at| Instant::now() >= at)
     }

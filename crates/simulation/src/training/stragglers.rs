@@ -1,10 +1,10 @@
-//! How slow each client is: a fact of the client, drawn from the seed.
+//! Samples a fixed slowdown factor for each client from the run's seed.
 
 use super::{client_index, client_name};
 use algorithms::{cohort, seed};
 use proto::spec::{RunSpec, StragglerSpec};
 
-/// How many times as long a local step takes on each client.
+/// Returns each client's step time as a multiple of the standard step time.
 pub(super) fn slowness(spec: &RunSpec, clients: usize) -> Vec<f64> {
     let Some(StragglerSpec { fraction, slowdown, sigma }) = spec.stragglers else {
         return vec![1.0; clients];
@@ -21,7 +21,7 @@ pub(super) fn slowness(spec: &RunSpec, clients: usize) -> Vec<f64> {
     factors
 }
 
-/// Box and Muller's.
+/// Samples a standard normal value with the Box-Muller transform.
 fn normal(key: u64, client: u64) -> f64 {
     let unit = |part| seed::unit(seed::derive(key, "speed", &[client, part]));
     (-2.0 * (1.0 - unit(0)).ln()).sqrt() * (std::f64::consts::TAU * unit(1)).cos()
@@ -50,7 +50,7 @@ mod tests {
         let logs: Vec<f64> = factors("sigma=0.5").iter().map(|factor| factor.ln()).collect();
         let mean = logs.iter().sum::<f64>() / 1e3;
         let deviation = (logs.iter().map(|log| (log - mean).powi(2)).sum::<f64>() / 1e3).sqrt();
-        // Standard errors 0.016 and 0.011.
+        // The standard errors are 0.016 for the mean and 0.011 for the deviation.
         assert!(mean.abs() < 0.07 && (deviation - 0.5).abs() < 0.05, "{mean} {deviation}");
     }
 }

@@ -1,4 +1,5 @@
-//! The final model on single clients: fine-tuned, never seen, and under the names of the data.
+//! Tests per-client evaluation of the final model: fine-tuning, unseen clients and client names from the data
+//! set.
 
 use data::{Dataset, Source, Split};
 use proto::spec::RunSpec;

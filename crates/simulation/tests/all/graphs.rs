@@ -1,5 +1,5 @@
-//! Peers on a virtual clock: the same bytes whatever the threads and the interruptions; every decentralised rule;
-//! exact graphs give exact means.
+//! Tests decentralised simulation: determinism across threads and interruptions, every algorithm, and exact
+//! averaging on suitable graphs.
 
 use data::{Dataset, Source, Split};
 use proto::spec::RunSpec;
@@ -58,7 +58,8 @@ fn go(change: impl FnOnce(&mut Setup), spec: RunSpec) -> Outcome {
     outcome
 }
 
-/// Push and pairs in step; several mixing steps; state beside the model; overlapping and free-running rounds.
+/// Covers synchronous push-sum and pairwise mixing, repeated mixing, extra algorithm state, and overlapping
+/// and unsynchronised rounds.
 const CASES: [(&str, &str); 9] = [
     ("'sgp'", "kind='one-peer-exponential'"),
     ("'dpsgd'", "kind='ring'"),
@@ -71,7 +72,7 @@ const CASES: [(&str, &str); 9] = [
     ("'sgp'", "kind='random-k-out'\nbarrier='asynchronous'"),
 ];
 
-/// Dies when it has seen so many notices.
+/// Runs a simulation and kills it after `notices` notifications.
 fn dies_after(setup: &Setup, notices: usize) -> Option<Outcome> {
     let mut left = notices;
     let mut watch = |_: Notice<'_>| {
@@ -161,7 +162,7 @@ fn exact_graphs_bring_peers_together_and_a_ring_does_not() {
     };
     let full = distance("'dpsgd'", "kind='full'").0;
     let ring = distance("'dpsgd'", "kind='ring'").0;
-    // Three mixing steps a round along the dimensions of a cube of 8 are the exact mean.
+    // Three mixing steps along the dimensions of an 8-node hypercube give the exact mean.
     let cube = distance("'dfedsam-mgs'\nrho=0.0\nrepeats=3", "kind='one-peer-hypercube'").0;
     assert!(full < 1e-9 && cube < 1e-9, "{full} {cube}");
     assert!(ring > 1e-4 && ring > 1e4 * full, "{ring}");

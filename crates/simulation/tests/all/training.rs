@@ -1,5 +1,5 @@
-//! Real training on a virtual clock: the same bytes whatever the threads, the memory and the
-//! interruptions; every algorithm of the registry.
+//! Tests federated simulation: determinism across threads, memory limits and interruptions, and every
+//! registered algorithm.
 
 use algorithms::rules::RULES;
 use data::{Both, Dataset, Source, Split, TextKey, epoch_order};
@@ -67,8 +67,8 @@ const CLIPPED: &str = "[combiner]\nkind='centred-clipping'\nradius=0.05\n";
 const ATTACKED: &str = "[combiner]\nkind='median'\n[attack]\nkind='alie'\nfraction=0.25\n";
 const CHOSEN: &str = "sampler={kind='power-of-choice',candidates=9}\n";
 const AVERAGED: &str = "[average]\nema={decay=0.5}\nswa={start=1}\n";
-/// No state, what compression lost, client state, both, state that is sent again, the last aggregate, liars, what was
-/// seen of clients, averages of the model.
+/// Covers no state, error feedback, client state, both together, resent vectors, the last aggregate,
+/// Byzantine clients, client history and weight averages.
 const CASES: [(&str, &str); 9] = [
     ("fedavg", ""),
     ("fedavg", PACKED),
@@ -132,7 +132,7 @@ fn averages_of_the_model_are_evaluated_and_exported_beside_it() {
         let data = |file: &[u8]| file[file.len() - 4 * plain.parameters..].to_vec();
         assert_ne!(data(&averaged.averages[name]), data(&averaged.model));
     }
-    // An average without a memory is the model, and so is the mean of the last one.
+    // An EMA with zero decay equals the model, as does an SWA over only the last round.
     let bare = go(|_| (), spec("fedavg", "[average]\nema={decay=0.0}\nswa={start=3}\n"));
     for name in ["ema", "swa"] {
         let data = |file: &[u8]| file[file.len() - 4 * plain.parameters..].to_vec();
@@ -147,7 +147,8 @@ fn grown_and_divided_batches_are_the_same_on_any_threads() {
     let keys = "growth={kind='linear',add=10,max=20}\naccumulate=3\n";
     let one = go(|_| (), spec("scaffold", keys));
     assert_eq!(one, go(|setup| setup.threads = 3, spec("scaffold", keys)));
-    // 20 examples a client, 10 ms a step: two steps in the first round, one in the others.
+    // With 20 examples per client and 10 ms per step, the first round takes two steps and later rounds take
+    // one.
     let seconds: Vec<f64> = one.lines.iter().map(|line| line.metrics.seconds).collect();
     assert_eq!(seconds, [0.02, 0.01, 0.01, 0.01]);
 }
@@ -165,11 +166,11 @@ fn a_robust_combiner_withstands_what_a_mean_does_not() {
         assert!(loss(combiner, forged) < honest + 0.2, "{combiner}");
     }
     assert!(loss("kind='mean'", forged) > honest + 0.5);
-    // Its labels are turned round, its update is as long as the others'.
+    // Label flipping changes the direction of an update, but its norm stays typical.
     assert!(loss("kind='mean'", "kind='label-flip'\nfraction=0.5") > honest + 0.01);
 }
 
-/// Dies when it has seen so many notices; true if it came to its end before.
+/// Runs a simulation and kills it after `notices` notifications. Returns the outcome if it finished first.
 fn dies_after(setup: &Setup, notices: usize) -> Option<Outcome> {
     let mut left = notices;
     let mut watch = |_: Notice<'_>| {
@@ -192,7 +193,7 @@ fn an_interrupted_simulation_goes_on_with_the_same_bytes() {
             (setup.checkpoint, setup.memory, setup.threads) = (checkpoint, memory, 2);
             let mut deaths = 0;
             let outcome = loop {
-                // A round is some ten notices.
+                // A round produces about ten notifications.
                 match dies_after(&setup, 17 + deaths) {
                     Some(outcome) => break outcome,
                     None if deaths == 5 => break run(&setup, &mut quiet).unwrap(),
@@ -265,7 +266,7 @@ fn a_round_is_evaluated_in_every_way() {
     let due: Vec<bool> = outcome.lines.iter().map(|line| line.metrics.eval_accuracy.is_some()).collect();
     assert_eq!(due, [false, false, true, true], "every third round and the last");
     let line = outcome.lines.last().unwrap();
-    // The clients' shares of the held-out digits are the held-out digits.
+    // The clients' held-out shards together make up the whole held-out set.
     assert_eq!(line.metrics.federated_accuracy, line.metrics.eval_accuracy);
     let told = line.metrics.clients.as_deref().unwrap();
     assert_eq!(told.accuracy.clients, CLIENTS);
@@ -282,7 +283,7 @@ fn a_round_is_evaluated_in_every_way() {
     let calibration = found.calibration.unwrap();
     assert!(calibration.low <= calibration.ece && calibration.ece <= calibration.high, "{calibration:?}");
     assert_eq!(Some(calibration.ece), line.ece);
-    // The clients' counts add up to those of one look at everything.
+    // The clients' counts sum to those of a central evaluation.
     assert_eq!(told.confusion.as_ref().unwrap().counts.iter().sum::<u64>(), 60);
     let (all, own) = (told.calibration.unwrap(), calibration);
     assert_eq!((all.predictions, all.top), (own.predictions, 1));
@@ -308,7 +309,7 @@ fn personal_parts_are_nothing_or_everything() {
 
 #[test]
 fn the_deadline_is_one_of_virtual_time() {
-    // Sizes fall off: the first client has more than 100 examples, one a step, and 10 ms a step.
+    // Shard sizes are skewed. The first client has over 100 examples, and each takes one 10 ms step.
     let mut spec = spec("fedavg", "[cohort]\ndeadline_s=1\n");
     spec.local.batch = 1;
     spec.data.partition = Some(proto::spec::PartitionSpec::Size { exponent: 2.0 });
@@ -410,7 +411,7 @@ fn clients_that_add_noise_are_the_same_on_any_threads_and_after_an_interruption(
         assert!(shown == Some(again) && again <= 6.0 && again > 5.5, "{shown:?} {again}");
         assert_eq!(once(3, None, false), (outcome.clone(), journal.clone()));
         assert_eq!(once(2, Some(20), false), (outcome.clone(), journal.clone()));
-        // A real secret is another one each time.
+        // Without reproducible noise, every run uses a different key.
         digests.extend([once(2, None, true).0.digest, once(2, Some(20), true).0.digest]);
         digests.insert(outcome.digest);
     }
@@ -446,7 +447,8 @@ fn without_rounds_threads_change_nothing_and_the_slow_are_behind() {
 
 #[test]
 fn where_nobody_is_behind_the_definitions_agree() {
-    // A buffer of everybody is a round of FedAvg; a mix with a share of 1 is the model of the one who sent it.
+    // FedBuff with all clients in the buffer equals FedAvg. FedAsync with mixing weight 1 adopts the sender's
+    // model.
     let everybody = format!("[async]\nkind='fedbuff'\nbuffer_size={CLIENTS}\nconcurrency={CLIENTS}\n");
     for algorithm in ["fedavg", "fedyogi", "fedsam"] {
         let rounds = go(|_| (), spec(algorithm, ""));
@@ -457,7 +459,7 @@ fn where_nobody_is_behind_the_definitions_agree() {
     let mixed = alone("[async]\nkind='fedasync'\nalpha=1.0\n");
     let buffered = alone("[async]\nkind='fedbuff'\nbuffer_size=1\n");
     assert_eq!(buffered, alone(""));
-    // The fold of a round rounds to 2^-23 over the number of examples, a mix does not.
+    // Accumulation rounds to 2^-23 divided by the number of examples, but mixing does not round.
     assert_eq!(mixed.len(), buffered.len());
     let near = |a: &Outcome, b: &Outcome| {
         let loss = |outcome: &Outcome| outcome.lines.last().and_then(|line| line.metrics.eval_loss);
@@ -484,7 +486,7 @@ fn without_rounds_an_interruption_changes_nothing() {
                     starts.push(rounds);
                 }
                 left -= 1;
-                // Told to stop, and killed.
+                // Alternate between requesting a stop and killing the run.
                 if left == 0 && deaths % 2 == 0 {
                     stop.say();
                 }

@@ -1,4 +1,4 @@
-//! The virtual clock and all that is due on it: the machine's timers, and the updates of clients that train.
+//! The virtual clock and its scheduled events: state machine timers and the arrival of client updates.
 
 use crate::training::{
     client_thread::{Order, Report},
@@ -8,25 +8,25 @@ use algorithms::Vector;
 use coordinator::machine::{Millis, Token};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A client that trains.
+/// An assignment whose update has not arrived yet.
 #[derive(Debug)]
 pub(super) struct Awaited {
     pub(super) worker: String,
     pub(super) round: u64,
     pub(super) since: Millis,
-    /// Model that it trains, in a run without rounds.
+    /// The model that the client started from, in asynchronous training.
     pub(super) base: Option<Vector>,
 }
 
-/// The present time, and what is waited for.
+/// The current virtual time, with the pending timers and updates.
 pub(super) struct Agenda<'a> {
     queue: &'a JobQueue,
     pub(super) now: Millis,
     pub(super) timers: BTreeSet<(Millis, Token)>,
-    /// Clients that train, in the order of their arrival.
+    /// Pending updates, in arrival order.
     pub(super) awaited: BTreeMap<Key, Awaited>,
     keys: BTreeMap<String, Key>,
-    /// Number of orders so far; it breaks ties between arrivals.
+    /// Number of assignments so far, used to break ties between arrivals.
     pub(super) orders: u64,
 }
 
@@ -42,14 +42,15 @@ impl<'a> Agenda<'a> {
         }
     }
 
-    /// Queues an order, whose update arrives as the key says.
+    /// Queues an assignment whose update arrives at the time in `key`.
     pub(super) fn ask(&mut self, key: Key, order: Order, awaited: Awaited) {
         self.queue.push(key, order);
         self.keys.insert(awaited.worker.clone(), key);
         self.awaited.insert(key, awaited);
     }
 
-    /// Moves the clock to the next arrival and waits for its report, unless a timer is due before it.
+    /// Advances the clock to the next arrival and waits for its result. Returns `None` if a timer is due
+    /// first or no update is pending.
     pub(super) fn next_arrival(&mut self) -> Option<(Awaited, Report)> {
         let arrival = self.awaited.first_key_value()?.0.0;
         if self.timers.first().is_some_and(|(timer, _)| *timer < arrival) {
@@ -62,7 +63,7 @@ impl<'a> Agenda<'a> {
         Some((awaited, report))
     }
 
-    /// Forgets a client's present work, for which nobody waits any more.
+    /// Cancels a client's current assignment.
     pub(super) fn forget(&mut self, worker: &str) {
         if let Some(key) = self.keys.remove(worker) {
             self.awaited.remove(&key);
@@ -70,7 +71,7 @@ impl<'a> Agenda<'a> {
         }
     }
 
-    /// Forgets all timers and all work.
+    /// Cancels all timers and assignments.
     pub(super) fn clear(&mut self) {
         self.timers.clear();
         self.keys.clear();

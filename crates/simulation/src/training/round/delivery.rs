@@ -1,4 +1,5 @@
-//! An update arrives: vetted as the service vets it, then folded, kept or buffered.
+//! Handles an arriving update: validates it as the real coordinator does, then accumulates, spools or buffers
+//! it.
 
 use super::agenda::Awaited;
 use crate::training::{
@@ -11,7 +12,7 @@ use coordinator::{
 use proto::v1::{ElementType, UploadHeader};
 use worker::message::vector_shapes;
 
-/// Takes an update that arrives at `now`; gives the event that tells the machine of it.
+/// Processes an update that arrives at `now`, and returns the event for the state machine.
 pub(super) fn deliver(
     server: &mut Server<'_>,
     machine: &Machine,
@@ -58,7 +59,8 @@ pub(super) fn deliver(
         }
         return Ok(Event::Stored { worker, round, facts, kept });
     }
-    // Asked before folding: the machine's verdict is final, so the fold comes first.
+    // The state machine's acceptance is final. Check that it would accept, and accumulate the update before
+    // reporting it.
     if machine.offer(&worker, round) == Decision::Accept {
         let private = server.private.as_mut().zip(server.record.privacy.as_ref());
         match private.and_then(|(private, state)| private.add(state, &upload, loss)) {

@@ -1,4 +1,5 @@
-//! The loop: the next thing on the virtual clock happens, the machine says what follows, it is done.
+//! The event loop of a federated simulation. It feeds the next event on the virtual clock to the state
+//! machine and performs the resulting actions.
 
 mod agenda;
 mod delivery;
@@ -30,32 +31,32 @@ use std::{
 };
 use worker::message::decline_reason;
 
-/// Runs a simulation to its end, from where it was interrupted.
+/// Runs or resumes a simulation until it finishes.
 ///
 /// # Errors
-/// If it cannot be set up, a file fails, or the run fails; what was committed stays.
+/// Fails if setup, file access or the run fails. Checkpoints are kept.
 pub fn run(setup: &Setup, watch: &mut dyn FnMut(Notice<'_>)) -> Result<Outcome, SimulationError> {
     let outcome = run_from(setup, Start::default(), watch)?;
     remove_state(&setup.folder)?;
     Ok(outcome)
 }
 
-/// Exceptions from what a set-up begins with.
+/// Optional overrides for how a simulation starts.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Start<'a> {
-    /// Client that never takes part, by its number from 0. The others have the shares that they have beside it.
+    /// Zero-based index of a client to exclude. The other clients keep the same shards.
     pub absent: Option<usize>,
-    /// Weights of a model that is trained further.
+    /// Initial weights, if an existing model is trained further.
     pub weights: Option<&'a Vector>,
-    /// Whoever computes a server step that no formula says.
+    /// External implementation of a custom algorithm's server step.
     pub server_step: Option<&'a dyn ServerStep>,
 }
 
-/// Runs a simulation as [`run`] does, with another start. Its state stays until [`remove_state`], so that a simulation
-/// whose results cannot be stored goes on from its last checkpoint.
+/// Like [`run`], with overrides. Keeps the checkpoint until [`remove_state`] is called, so that the
+/// simulation can resume if storing its results fails.
 ///
 /// # Errors
-/// Those of [`run`].
+/// As for [`run`].
 pub fn run_from(
     setup: &Setup,
     start: Start<'_>,
@@ -66,7 +67,7 @@ pub fn run_from(
     let absent = &absent;
     let present = setup.clients.saturating_sub(absent.len());
     let needed = setup.spec.cohort.min_updates;
-    // Without rounds a client sends as many updates as it likes.
+    // In asynchronous training, one client can send any number of updates.
     if setup.spec.asynchronous.is_none() && !absent.is_empty() && present < needed {
         return Err(SimulationError::Setup(format!(
             "each round needs {needed} updates (`cohort.min_updates`), and {present} clients take part; set a smaller \
@@ -104,7 +105,7 @@ pub fn run_from(
     })
 }
 
-/// Closes the queue, however the loop ends, so that the client threads end.
+/// Closes the queue on drop, so that the client threads exit however the loop ends.
 struct Closing<'a>(&'a JobQueue);
 
 impl Drop for Closing<'_> {
@@ -125,7 +126,7 @@ struct Drive<'a, 'w> {
     /// Metrics of the committed round, which clients may still have to evaluate.
     line: Option<Line>,
     ended: Option<End>,
-    /// Times between the snapshots of a run without rounds.
+    /// Checkpoint schedule for asynchronous training.
     pace: Pace,
 }
 
@@ -139,7 +140,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         pace: Pace,
         absent: &'a Absent,
     ) -> Self {
-        // Nobody is there from whom updates would be hidden, so a sum of few is as good as one of many.
+        // A simulation hides no updates, so the minimum cohort size of secure aggregation does not apply.
         let open = RunSpec { secure: None, ..server.spec.as_ref().clone() };
         let mut rules = Rules::from(&open);
         let mut restored = server.record.restored();
@@ -148,7 +149,7 @@ impl<'a, 'w> Drive<'a, 'w> {
             rules.min_workers = rules.min_workers.min(present);
         }
         if rules.asynchronous.is_some() {
-            // The first are asked when all are there: else the first names would be.
+            // Wait for all clients to join. Otherwise the first assignments would favour the first names.
             (rules.min_workers, restored.members) = (present, BTreeSet::new());
         }
         let mut machine = Machine::new(rules, restored);
@@ -189,7 +190,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         }
     }
 
-    /// Between two things that happen: keeps where a run without rounds stands, when it is time or `now`.
+    /// Checkpoints an asynchronous run between events, if a checkpoint is due or `now` is true.
     fn keep(&mut self, now: bool) -> Step {
         let quiet = self.due.is_empty() && self.line.is_none() && self.ended.is_none();
         if self.server.spec.asynchronous.is_none() || !quiet || !(now || self.pace.due()) {
@@ -225,7 +226,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         self.handle(Event::Timer(token))
     }
 
-    /// Tells the machine how far each client is.
+    /// Reports each client's progress to the state machine.
     fn report_progress(&mut self) -> Step {
         let mark = |awaited: &Awaited| Event::Progress {
             worker: awaited.worker.clone(),
@@ -238,7 +239,7 @@ impl<'a, 'w> Drive<'a, 'w> {
 
     fn decide(&mut self, event: Event) -> Vec<Action> {
         if self.machine.needs_secret() {
-            // Kept for the next round that opens.
+            // The state machine keeps this secret for the next round that opens.
             let round = self.machine.round() + u64::from(self.machine.secret().is_some());
             self.machine.lend(self.server.secrets.round(round));
         }
@@ -266,7 +267,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         match action {
             Action::Persist => {
                 self.publish_line()?;
-                // A run without rounds is kept, and stopped, between two things that happen (`pause.rs`).
+                // Asynchronous runs are checkpointed and stopped between events instead.
                 let stop = self.server.stop.is_due() && self.server.spec.asynchronous.is_none();
                 self.server.checkpoint(stop)?;
                 if stop {
@@ -292,7 +293,7 @@ impl<'a, 'w> Drive<'a, 'w> {
                 self.publish_line()?;
                 self.ended = Some(end);
             }
-            // A simulation opens its model itself, and masks nothing.
+            // A simulation loads its model directly and does not use masking.
             Action::Verdict { .. }
             | Action::Closed { .. }
             | Action::AskModel { .. }
@@ -369,7 +370,7 @@ impl<'a, 'w> Drive<'a, 'w> {
             let machine = &self.machine;
             self.agenda.timers.retain(|(_, token)| !token.is_over(round) && !machine.is_void(token));
         } else {
-            // Timers of the round are out of date, and updates that arrive after its end do not count.
+            // The round's timers are obsolete, and late updates are discarded.
             self.agenda.clear();
         }
         let actions = self.decide(Event::Committed { round, digest });
@@ -378,8 +379,8 @@ impl<'a, 'w> Drive<'a, 'w> {
         self.line.as_mut().map_or(Ok(()), |line| self.server.evaluate(line))
     }
 
-    /// Gives the next round's orders out of turn, so that its clients train beside the evaluation of this one. Their
-    /// updates wait in the queue: all else keeps its order.
+    /// Dispatches the next round's assignments early, so that training overlaps with this round's evaluation.
+    /// The updates wait in the queue, so the event order is unchanged.
     fn assign_ahead(&mut self) -> Step {
         let is_order = |action: &Action| matches!(action, Action::Assign { .. });
         let leaves_orders_alone = |action: &Action| {
@@ -397,7 +398,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         orders.into_iter().try_for_each(|order| self.perform(order))
     }
 
-    /// The clients evaluate the committed model, as workers do.
+    /// Runs federated evaluation of the committed model on the requested clients.
     fn evaluate(&mut self) {
         let asked = std::mem::take(&mut self.evaluating);
         let reports = self.server.evaluator.judge_clients(&self.server.vectors, &asked);
@@ -423,7 +424,7 @@ impl<'a, 'w> Drive<'a, 'w> {
         self.server.metrics.append(line)
     }
 
-    /// The machine judges the round by its complete line.
+    /// Reports the round's selection metric to the state machine, which tracks the best round.
     fn judge(&mut self, line: &mut Line) {
         let round = line.metrics.round;
         let value = line.metrics.judged_by(&self.server.spec.evaluation);

@@ -1,6 +1,8 @@
-//! The state of a run without rounds, in one file: the machine, who trains on which model until when, and what
-//! waits in the buffer. It is written between two things that happen on the virtual clock; who was training
-//! trains again from the same model, so that the bytes are those of an undisturbed simulation.
+//! The checkpoint of an asynchronous simulation: the state machine, pending assignments and buffered updates
+//! in one file.
+//!
+//! The checkpoint is written between events. On resume, pending assignments are retrained from the same
+//! models, so the results match an uninterrupted run.
 
 use super::{
     Step,
@@ -33,10 +35,11 @@ use std::{
     sync::Arc,
 };
 
-/// Vectors are named by where they lie in the list.
+/// Maps vector names to indices in the checkpoint's vector list.
 type Names = BTreeMap<String, usize>;
 
-/// State beside the vectors, as JSON: parts of it describe themselves.
+/// All checkpoint state other than vectors. It is stored as JSON, because some parts need a self-describing
+/// format.
 #[derive(Debug, Serialize, Deserialize)]
 struct Facts {
     /// A [`Machine`].
@@ -51,7 +54,7 @@ struct Facts {
     buffer: Vec<(Names, usize)>,
     bytes: (u64, u64),
     quarantined: Vec<String>,
-    /// The model of the best round.
+    /// Index of the best round's model.
     #[serde(default)]
     best: Option<usize>,
 }
@@ -64,14 +67,14 @@ struct Waiting {
     base: usize,
 }
 
-/// The file.
+/// Contents of the checkpoint file.
 #[derive(Debug, Serialize, Deserialize)]
 struct File<V = Vec<Vec<f32>>> {
     facts: String,
     vectors: V,
 }
 
-/// A simulation that was interrupted.
+/// A loaded checkpoint of an asynchronous simulation.
 #[derive(Debug)]
 pub(in crate::training) struct Paused {
     machine: Machine,
@@ -85,7 +88,7 @@ fn file(setup: &Setup) -> PathBuf {
 }
 
 impl Paused {
-    /// Reads where this simulation was interrupted, if it was.
+    /// Reads the checkpoint, if one exists and matches this simulation.
     pub(in crate::training) fn read(setup: &Setup, absent: &Absent) -> Result<Option<Self>, SimulationError> {
         if setup.spec.asynchronous.is_none() {
             return Ok(None);
@@ -107,17 +110,17 @@ impl Paused {
         Ok(same.then_some(Self { machine, record, facts, vectors }))
     }
 
-    /// The run's record and the server's vectors.
+    /// Returns the run record and the server's vectors.
     pub(in crate::training) fn server(&self) -> (RunRecord, Vectors) {
         (self.record.clone(), self.named(&self.facts.server))
     }
 
-    /// The model of the best round so far.
+    /// Returns the model of the best round so far.
     pub(in crate::training) fn best(&self) -> Option<Vector> {
         self.facts.best.map(|at| self.vector(at))
     }
 
-    /// Puts back what was kept, and gives the machine; who was training is asked again.
+    /// Restores the checkpoint, requeues the pending assignments and returns the state machine.
     pub(super) fn resume(self, server: &mut Server<'_>, agenda: &mut Agenda<'_>) -> Machine {
         let updates = self.facts.buffer.iter().map(|(names, at)| (self.named(names), self.vector(*at)));
         server.aggregation.buffer = Buffer::of(updates.collect());
@@ -151,7 +154,7 @@ impl Paused {
     }
 }
 
-/// Vectors, each once.
+/// A list of vectors, deduplicated by digest.
 #[derive(Debug, Default)]
 struct Shelf {
     places: BTreeMap<Digest, usize>,
@@ -173,7 +176,7 @@ impl Shelf {
     }
 }
 
-/// Writes the state of a run without rounds to its file.
+/// Writes the checkpoint of an asynchronous run.
 pub(super) fn write(machine: &Machine, server: &Server<'_>, agenda: &Agenda<'_>, pace: &mut Pace) -> Step {
     let mut shelf = Shelf::default();
     let waiting = |(key, awaited): (&Key, &Awaited)| {
