@@ -463,7 +463,7 @@ mod tests {
     fn mistakes_are_named_before_anything_runs() {
         for (extra, sets, want) in [
             ("", vec!["local.lrr=1"], "did you mean `lr`"),
-            ("", vec!["algorithm.kind=fedavg,scafold"], "point algorithm=scafold: algorithm.kind"),
+            ("", vec!["algorithm.kind=fedavg,scafold"], "trial algorithm=scafold: algorithm.kind"),
             ("", vec!["algorithm.prox=1"], "`[algorithm]`: missing field `kind`"),
             ("[sweep]\nsettings = [{label='α'}, {label='β'}, {label='α'}]", vec![], "same values"),
             ("", vec!["rounds.x=1"], "`rounds` is not a table"),
