@@ -19,6 +19,7 @@ mod evaluate;
 mod exit;
 mod fleet;
 mod health;
+mod help;
 mod host;
 mod identity;
 mod life;
@@ -51,7 +52,7 @@ mod token;
 mod topology;
 mod worker;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use exit::{Code, Failure};
 use page::{describe, events, plot, table};
 use std::process::ExitCode;
@@ -69,7 +70,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    // Each command's help text is the doc comment of its argument type.
+    // Each command's help text is the doc comment of its argument type. Its examples are in `help`.
     Demo(Box<demo::Args>),
     Coordinator(coordinator::Args),
     Worker(worker::Args),
@@ -98,11 +99,17 @@ enum Command {
     Man(manual::Man),
 }
 
+/// Returns the definition of the command line, including examples and aliases.
+#[doc(hidden)]
+pub fn command() -> clap::Command {
+    help::extend(Cli::command(), "")
+}
+
 /// Parses the command line, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     memory::settle();
     proto::build_info::set_version(VERSION);
-    let cli = match Cli::try_parse() {
+    let cli = match command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
             let code = if error.use_stderr() { Code::Usage.into() } else { ExitCode::SUCCESS };
@@ -139,8 +146,8 @@ pub fn main() -> ExitCode {
         Command::Data(args) => dataset::main(&args),
         Command::Bench(args) => bench::main(args),
         Command::Health(args) => life::runtime().and_then(|runtime| runtime.block_on(health::main(&args))),
-        Command::Completions(args) => manual::complete(&args, Cli::command()),
-        Command::Man(args) => manual::write_pages(&args, Cli::command()),
+        Command::Completions(args) => manual::complete(&args, command()),
+        Command::Man(args) => manual::write_pages(&args, command()),
     };
     done.map_or_else(Failure::report, |()| ExitCode::SUCCESS)
 }
@@ -151,7 +158,7 @@ mod tests {
 
     #[test]
     fn the_arguments_are_consistent() {
-        Cli::command().debug_assert();
+        command().debug_assert();
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `starling predict`: what a trained model says of new rows, beside the file's own cells.
+//! `starling predict`: runs inference on new data and appends the predictions to the input.
 
 use crate::{
     exit::{Code, Failure},
@@ -14,50 +14,61 @@ use proto::spec::{
     DataSpec, ModelSpec,
     schema::{Content, TextSchema},
 };
+use serde_json::{Map, Value, json};
 use spec::limits::SEQUENCE_MAX;
 use std::path::PathBuf;
 
-/// Column of what is predicted.
+/// Name of the output column.
 const PREDICTION: &str = "prediction";
 
-/// Scores new rows, images or lines of a text with a trained model.
+/// Runs inference with a trained model on new table rows, images or lines of text.
 ///
-/// The model's file says which columns it wants and on which scale; columns are found by name, in any order and dialect,
-/// and need no answers. The result is the table as it was, with `prediction` (a class and the probability of each,
-/// or a number), in the separator and decimal mark of the input; for images a table with `file` and the same columns; for a
-/// text one with each line, the character that most likely follows it, and its probability. Texts that a spreadsheet would
-/// run as a formula stay text.
+/// The model file specifies the input columns and their scaling. Columns are matched by name, in any order
+/// and CSV dialect, and no label column is needed.
+///
+/// The output is the input table with a `prediction` column and, for classification, the probability of each
+/// class. It keeps the input's separator and decimal mark. For images, each row starts with `file`. For text,
+/// each row has the line, the most likely next character and its probability. Cells that a spreadsheet would
+/// run as a formula are escaped.
+///
+/// JSON fields (one object per input, in input order): row (from 0), prediction (a class, a number or the
+/// next character), probabilities (by class; for text only of the predicted character; null for regression),
+/// and file for images or text for lines of text (escaped as in the table).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The model, as `run export`, demo or simulation wrote it
+    /// Model file from `run export`, `demo` or `simulate`
     #[arg(value_name = "MODEL", required_unless_present = "model", conflicts_with = "model")]
     file: Option<PathBuf>,
-    /// The same as MODEL
+    /// Alternative to the MODEL argument
     #[arg(long, value_name = "FILE")]
     model: Option<PathBuf>,
-    /// The table, the images (a folder, a file or Parquet) or the text to score
+    /// Table, images (a folder, a file or Parquet) or text to run inference on
     #[arg(long, value_name = "FILE")]
     data: PathBuf,
-    /// Where the scored table is written [default: printed]
+    /// Output file [default: stdout]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Characters that a model of text sees [default: `data.sequence` of its run, as its file has it; else 80]
+    /// Context length of a text model in characters [default: the value stored in the model file, or 80]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=SEQUENCE_MAX as i64))]
     sequence: Option<u32>,
     #[command(flatten)]
     reading: Reading,
     #[command(flatten)]
     asked: AskedArgs,
-    /// Replaces the file of --out
+    /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
+    /// Writes JSON lines instead of a table
+    #[arg(long)]
+    json: bool,
 }
 
-/// Reads, scores and writes.
+/// Runs `starling predict`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if let Some(out) = &args.out {
         output::refuse_existing(out, args.force)?;
-        output::warn_of_ending(out, "CSV", &["xlsx", "xls", "ods", "parquet", "json", "gz"]);
+        let (format, other) = if args.json { ("JSON", "csv") } else { ("CSV", "json") };
+        output::warn_of_ending(out, format, &["xlsx", "xls", "ods", "parquet", other, "gz"]);
     }
     let path = args
         .file
@@ -69,7 +80,8 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let damaged = |error: &dyn std::fmt::Display| Failure::new(Code::Data, format!("{file}: {error}"));
     let notes = read_notes(&bytes).map_err(|error| damaged(&error))?;
     let Some(network) = notes.get("network") else {
-        let why = "it does not say which columns it wants; models of tables, texts and images with named classes do";
+        let why = "it does not say which columns it needs; only models of tables, text and images with \
+            named classes can be used";
         return Err(damaged(&why));
     };
     let schema = schema_of(path, &bytes)?.unwrap_or_else(|| TextSchema::plain().into());
@@ -91,14 +103,19 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     }
     let scored = if let (Unscored::Lines(lines), Content::Text(text)) = (&rows, schema.content()) {
         let next = next_characters(&model, &w, rows.inputs(), lines.ends())?;
-        with_characters(&rows, text, &next)
+        with_characters(&rows, text, &next, args.json)
     } else {
         let outputs = outputs(&model, &w, rows.inputs())?;
         match schema.quantity() {
-            Some(scale) => rows.with_columns(&[PREDICTION.to_owned()], &|row| {
-                vec![Scored::Number(scale.mean + scale.std * f64::from(outputs[row]))]
-            }),
-            None => with_classes(&rows, &schema.classes(), &outputs),
+            Some(scale) => {
+                let value = |row: usize| scale.mean + scale.std * f64::from(outputs[row]);
+                if args.json {
+                    json_lines(&rows, &|row| json!({ "prediction": value(row), "probabilities": null }))
+                } else {
+                    rows.with_columns(&[PREDICTION.to_owned()], &|row| vec![Scored::Number(value(row))])
+                }
+            }
+            None => with_classes(&rows, &schema.classes(), &outputs, args.json),
         }
     };
     match &args.out {
@@ -108,29 +125,76 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
 }
 
 /// Adds the most likely class and the probability of each.
-fn with_classes(rows: &Unscored, classes: &[String], logits: &[f32]) -> Vec<u8> {
+fn with_classes(rows: &Unscored, classes: &[String], logits: &[f32], json: bool) -> Vec<u8> {
+    let predict = |row: usize| {
+        let chances = softmax(&logits[row * classes.len()..][..classes.len()]);
+        (classes.get(likeliest(&chances)).cloned().unwrap_or_default(), chances)
+    };
+    if json {
+        return json_lines(rows, &|row| {
+            let (class, chances) = predict(row);
+            let by_class: Map<_, _> =
+                classes.iter().cloned().zip(chances.into_iter().map(Value::from)).collect();
+            json!({ "prediction": class, "probabilities": by_class })
+        });
+    }
     let names = classes.iter().map(|class| format!("p({class})"));
     let names: Vec<String> = std::iter::once(PREDICTION.to_owned()).chain(names).collect();
     rows.with_columns(&names, &|row| {
-        let chances = softmax(&logits[row * classes.len()..][..classes.len()]);
-        let class = classes.get(likeliest(&chances)).cloned().unwrap_or_default();
+        let (class, chances) = predict(row);
         std::iter::once(Scored::Class(class)).chain(chances.into_iter().map(Scored::Number)).collect()
     })
 }
 
-/// The first of equals, as accuracy is counted.
+/// Returns one line of JSON per input: the object from `predict`, with the fields that identify the input.
+fn json_lines(rows: &Unscored, predict: &dyn Fn(usize) -> Value) -> Vec<u8> {
+    let key = match rows {
+        Unscored::Rows(_) => None,
+        Unscored::Images(_) => Some("file"),
+        Unscored::Lines(_) => Some("text"),
+    };
+    // File names and lines are only available as the first column of the output table.
+    let table = key.map(|_| rows.with_columns(&[], &|_| Vec::new())).unwrap_or_default();
+    let mut names = single_column(&String::from_utf8_lossy(&table)).into_iter().skip(1);
+    let line = |row: usize| {
+        let mut object = predict(row);
+        object["row"] = row.into();
+        if let Some(key) = key {
+            object[key] = names.next().into();
+        }
+        format!("{object}\n").into_bytes()
+    };
+    (0..rows.inputs().len()).flat_map(line).collect()
+}
+
+/// Returns the cells of a CSV table with one column.
+fn single_column(table: &str) -> Vec<String> {
+    let mut is_quoted = false;
+    let records = table.split_inclusive(|character| {
+        is_quoted ^= character == '"';
+        character == '\n' && !is_quoted
+    });
+    let unquote = |record: &str| {
+        let cell = record.trim_end_matches(['\r', '\n']);
+        let inner = cell.strip_prefix('"').and_then(|cell| cell.strip_suffix('"'));
+        inner.unwrap_or(cell).replace("\"\"", "\"")
+    };
+    records.map(unquote).collect()
+}
+
+/// Returns the index of the highest probability. Ties go to the first, as in the accuracy metric.
 fn likeliest(chances: &[f64]) -> usize {
     (0..chances.len()).fold(0, |best, at| if chances[at] > chances[best] { at } else { best })
 }
 
-/// Number and probability of the likeliest character behind the end of each window.
+/// Returns the index and probability of the most likely character after each window.
 fn next_characters(
     model: &Model,
     w: &[f32],
     windows: &Dataset,
     ends: &[usize],
 ) -> Result<Vec<(usize, f64)>, Failure> {
-    /// Windows in a forward pass, of whose outputs few are kept.
+    /// Windows per forward pass. The batch is small because most of its outputs are discarded.
     const BATCH: usize = 64;
     let all: Vec<usize> = (0..windows.len()).collect();
     let mut next = Vec::new();
@@ -148,11 +212,28 @@ fn next_characters(
 }
 
 /// Adds the likeliest next character, U+FFFD for one outside of the alphabet, and its probability.
-fn with_characters(rows: &Unscored, schema: &TextSchema, next: &[(usize, f64)]) -> Vec<u8> {
+fn with_characters(rows: &Unscored, schema: &TextSchema, next: &[(usize, f64)], json: bool) -> Vec<u8> {
     let alphabet: Vec<char> = schema.alphabet.chars().collect();
+    let character =
+        |row: usize| alphabet.get(next[row].0).unwrap_or(&char::REPLACEMENT_CHARACTER).to_string();
+    if json {
+        return json_lines(
+            rows,
+            &|row| json!({ "prediction": character(row), "probabilities": { character(row): next[row].1 } }),
+        );
+    }
     rows.with_columns(&[PREDICTION.to_owned(), format!("p({PREDICTION})")], &|row| {
-        let (number, chance) = next[row];
-        let character = alphabet.get(number).unwrap_or(&char::REPLACEMENT_CHARACTER);
-        vec![Scored::Class(character.to_string()), Scored::Number(chance)]
+        vec![Scored::Class(character(row)), Scored::Number(next[row].1)]
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoted_cells_are_read_back() {
+        let cells = single_column("file\na.png\n\"b,\"\"c\"\"\nd\"\n\"\"\n");
+        assert_eq!(cells, ["file", "a.png", "b,\"c\"\nd", ""]);
+    }
 }

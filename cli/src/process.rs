@@ -1,4 +1,4 @@
-//! A child process with a name and a log file: started, asked to stop, never left behind.
+//! A named child process with a log file, which never outlives its parent.
 
 pub(crate) use page::process::{available_memory, cpu_seconds, peak_memory};
 
@@ -10,9 +10,9 @@ use std::{
 };
 use tokio::process::{Child, ChildStdin, Command};
 
-/// How long a child may take to stop after SIGTERM before it is killed: longer than it gives itself.
+/// Time between SIGTERM and SIGKILL. It exceeds the child's own grace period.
 const STOP: Duration = Duration::from_secs(15);
-/// Lines of a log that are shown when its process died.
+/// Number of log lines shown when a process dies.
 const TAIL: usize = 12;
 
 /// A running child; killed when dropped.
@@ -21,35 +21,36 @@ pub(crate) struct Process {
     name: String,
     log: PathBuf,
     child: Child,
-    /// Closed by the kernel when this process dies, whatever the cause: the child stops then.
+    /// The child's stdin. The kernel closes it when this process dies for any reason, which stops the child.
     _lifeline: Option<ChildStdin>,
 }
 
 impl Process {
     /// Starts a command whose output goes to `log`.
     pub(crate) fn start(name: &str, command: std::process::Command, log: &Path) -> std::io::Result<Self> {
-        // Ctrl-C is for the parent, which stops its children in order.
+        // Use a separate process group, so that Ctrl-C only reaches the parent, which stops its children in
+        // order.
         let mut child = Command::from(command).process_group(0).kill_on_drop(true).spawn()?;
         let lifeline = child.stdin.take();
         Ok(Self { name: name.to_owned(), log: log.to_owned(), child, _lifeline: lifeline })
     }
 
-    /// The process id, while it runs.
+    /// Returns the process ID while the process is running.
     pub(crate) fn id(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// Whether it has not ended.
+    /// Returns true if the process has not exited.
     pub(crate) fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Name of the process.
+    /// Returns the process's name.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Waits for a death that nobody asked for.
+    /// Waits for an unexpected exit and returns it as a failure with the end of the log.
     pub(crate) async fn died(&mut self) -> Failure {
         let how = match self.child.wait().await {
             Ok(status) => status.to_string(),
@@ -60,17 +61,17 @@ impl Process {
         Failure::new(Code::Failed, text)
     }
 
-    /// Asks the process to stop; `wait` sees it end.
+    /// Sends SIGTERM. Call `wait` to wait for the exit.
     pub(crate) fn ask_to_stop(&self) {
         let id =
             self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(rustix::process::Pid::from_raw);
         if let Some(id) = id {
-            // An error means that it is gone, which is what was asked for.
+            // An error means that the process has already exited.
             let _ = rustix::process::kill_process(id, rustix::process::Signal::TERM);
         }
     }
 
-    /// Waits for the end after `ask_to_stop`, and kills a process that takes too long.
+    /// Waits for the exit after `ask_to_stop`, and kills the process if it takes too long.
     pub(crate) async fn wait(mut self) -> Result<(), Failure> {
         let unclean = |how: &str| {
             let text = format!("{} did not stop cleanly: {how}; see {}", self.name, self.log.display());
@@ -81,7 +82,7 @@ impl Process {
             Ok(Ok(status)) => unclean(&status.to_string()),
             Ok(Err(error)) => unclean(&error.to_string()),
             Err(_) => {
-                // The child may end by itself in this instant.
+                // Ignore errors, because the child may have just exited.
                 let _ = self.child.kill().await;
                 unclean(&format!("killed after {} s", STOP.as_secs()))
             }
@@ -89,7 +90,7 @@ impl Process {
     }
 }
 
-/// The last lines of a log.
+/// Returns the last lines of a log.
 pub(crate) fn tail(log: &Path) -> String {
     let text = match std::fs::read(log) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),

@@ -5,7 +5,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use proto::event::RunEvent;
 use std::{io::IsTerminal, time::Duration};
 
-/// Display of a run while it goes on.
+/// The progress display of a running run.
 #[derive(Debug)]
 pub(crate) struct Board {
     /// Hidden unless stderr is a terminal.
@@ -16,7 +16,7 @@ pub(crate) struct Board {
 }
 
 impl Board {
-    /// Shows a run of so many rounds, of which `committed` are done.
+    /// Creates a display for `rounds` rounds, of which `committed` are done.
     pub(crate) fn new(rounds: u64, committed: u64, show: bool) -> Self {
         let visible = show && std::io::stderr().is_terminal();
         let target = if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
@@ -30,25 +30,25 @@ impl Board {
         Self { bar, cohort: 0, counted: 0, result: String::new() }
     }
 
-    /// Moves the bar to the rounds that were done before, and tells of them.
+    /// Advances the bar past the rounds that were already committed, and reports them.
     pub(crate) fn resume(&self, committed: u64, quiet: bool) {
         self.bar.set_position(committed);
         if committed > 0 && !quiet {
-            self.note(&format!("goes on after {}", table::things(committed as usize, "round")));
+            self.note(&format!("resuming after {}", table::things(committed as usize, "round")));
         }
     }
 
-    /// A line above the bar.
+    /// Prints a line to stdout above the bar.
     pub(crate) fn line(&self, text: &str) -> Result<(), Failure> {
         self.bar.suspend(|| output::line(text))
     }
 
-    /// A remark above the bar that is no part of the result.
+    /// Prints a note to stderr above the bar.
     pub(crate) fn note(&self, text: &str) {
         self.bar.suspend(|| output::note(text));
     }
 
-    /// Moves the bar.
+    /// Updates the bar for an event.
     pub(crate) fn event(&mut self, event: &RunEvent) {
         match event {
             RunEvent::RoundOpened { cohort, .. } => (self.cohort, self.counted) = (cohort.len(), 0),
@@ -74,7 +74,7 @@ impl Board {
         self.bar.set_message(format!("updates {}/{}  {}", self.counted, self.cohort, self.result));
     }
 
-    /// A line and the bar.
+    /// Prints an event and updates the bar.
     pub(crate) fn show(&mut self, logged: &Logged) -> Result<(), Failure> {
         if let Some(event) = &logged.event {
             self.event(event);
@@ -82,14 +82,14 @@ impl Board {
         self.line(&logged.line())
     }
 
-    /// Takes the bar away.
+    /// Removes the bar.
     pub(crate) fn finish(&self) {
         self.bar.finish_and_clear();
     }
 }
 
 impl Logged {
-    /// The event in words; as it came where this version does not know its kind.
+    /// Describes the event in one line. Events of an unknown kind are shown as raw JSON.
     pub(crate) fn line(&self) -> String {
         self.event.as_ref().map_or_else(|| self.body.to_string(), events::line)
     }

@@ -1,26 +1,28 @@
-//! Decisions about a table or text on the command line: the keys that a worker's `[data.NAME]` has.
+//! Command-line options for reading a table or text, with the same keys as a worker's `[data.NAME]`.
 
 use crate::exit::Failure;
 use data::TableKeys;
 
-/// `--read KEY=VALUE`, in every command that reads tables or text.
+/// The `--read KEY=VALUE` flag, shared by all commands that read tables or text.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Reading {
-    /// Decides how a table is read, as the keys of a worker's [data.NAME] do: label=ill, decimal=, or key=hospital
-    /// (a column that names the client of each row); of a text encoding=windows-1251; of images in A/B/*
-    /// key=none (A is the class) or key=client (B is)
+    /// Sets a reading option, with the keys of a worker's [data.NAME]. For tables, e.g. `label=ill`,
+    /// `decimal=,` or `key=hospital` (the column that identifies each row's client). For text, e.g.
+    /// `encoding=windows-1251`. For images in `A/B/*`, `key=none` (A is the class) or `key=client` (B is the
+    /// class)
     #[arg(long = "read", value_name = "KEY=VALUE")]
     keys: Vec<String>,
 }
 
 impl Reading {
-    /// The keys, checked.
+    /// Parses and validates the options.
     pub(crate) fn keys(&self) -> Result<TableKeys, Failure> {
         let mut table = toml::Table::new();
         for text in &self.keys {
             let wrong = || Failure::usage(format!("--read {text}: expected KEY=VALUE, e.g. label=ill"));
             let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(wrong)?;
-            // `header=false` and `leave_out=["id"]` are TOML; all else is a text.
+            // Values such as `header=false` and `leave_out=["id"]` are parsed as TOML. All others are
+            // strings.
             let read =
                 format!("value = {value}").parse::<toml::Table>().ok().and_then(|mut t| t.remove("value"));
             let read = read.filter(|value| !value.is_integer() && !value.is_float() && !value.is_datetime());

@@ -1,4 +1,5 @@
-//! `starling relay`: one process that stands for a region's workers at the coordinator, and for the coordinator at them.
+//! `starling relay`: acts as a coordinator towards a region's workers and represents them at the upstream
+//! coordinator.
 
 use crate::{
     config::Layers,
@@ -25,23 +26,23 @@ use std::{
 use tokio::{net::TcpListener, sync::oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Runs a relay until SIGTERM or SIGINT: it fetches a model once for all workers of a region, and sends the sum of their
-/// updates.
+/// Runs a relay that aggregates the updates of a region's workers.
 ///
-/// Flags win over environment variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), those over the
-/// file.
+/// The relay downloads each model once for all its workers and uploads the sum of their updates. It runs
+/// until it receives SIGTERM or SIGINT. Flags override environment variables (`STARLING__KEY`,
+/// `STARLING__SECTION__KEY`), which override the configuration file.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Configuration (TOML); deploy/samples/relay.toml explains every key
+    /// Configuration file (TOML); see deploy/samples/relay.toml
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The coordinator
+    /// URL of the upstream coordinator
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
-    /// Address to listen on; port 0 takes any free port
+    /// Address to listen on; port 0 selects a free port
     #[arg(long, value_name = "ADDR")]
     listen: Option<SocketAddr>,
-    /// Writes the address that is listened on to this file, once it is
+    /// Writes the bound address to this file once the relay is listening
     #[arg(long, value_name = "FILE")]
     address_file: Option<PathBuf>,
     #[command(flatten)]
@@ -50,21 +51,21 @@ pub(crate) struct Args {
     life: LifeArgs,
 }
 
-/// The keys of the file that are not those of a coordinator (`::coordinator::Config`).
+/// Relay-specific configuration keys. All other keys belong to `::coordinator::Config`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Settings {
-    /// Name of the relay at the coordinator; those of its workers begin with it and a dot.
+    /// The relay's name at the coordinator. Its workers' names are prefixed with this name and a dot.
     name: WorkerName,
-    /// The coordinator above.
+    /// URL of the upstream coordinator.
     coordinator: String,
-    /// Key and certificate of the relay there.
+    /// File with the relay's key and certificate for the upstream coordinator.
     #[serde(default)]
     identity: Option<PathBuf>,
-    /// A join token, for the first start.
+    /// Join token, needed only on the first start.
     #[serde(default)]
     token: Option<Token>,
-    /// File that holds one.
+    /// File that contains the join token.
     #[serde(default)]
     token_file: Option<PathBuf>,
     /// Address to listen on.
@@ -73,10 +74,10 @@ pub(crate) struct Settings {
     /// Folder for certificates, tokens and the newest models.
     #[serde(default = "folder")]
     data_dir: PathBuf,
-    /// Serves workers without encryption and without asking who calls.
+    /// Serves workers without encryption or authentication. Default: false.
     #[serde(default)]
     plaintext: bool,
-    /// Must be true besides for plaintext from or to another machine.
+    /// Allows plaintext connections from or to other machines. Default: false.
     #[serde(default)]
     insecure: bool,
 }
@@ -102,7 +103,8 @@ fn folder() -> PathBuf {
     PathBuf::from("starling-relay")
 }
 
-/// All layers of a relay's configuration: where it listens, how it reaches the coordinator, and how it serves.
+/// Extracts and validates a relay's configuration. Returns the listen address, the upstream settings and the
+/// settings for serving workers.
 pub(crate) fn configure(
     layers: &Layers,
 ) -> Result<(SocketAddr, ::worker::Config, ::coordinator::Config), Failure> {
@@ -129,13 +131,13 @@ pub(crate) fn configure(
     Ok((listen, above, ::coordinator::Config { data_dir: store_folder(&data_dir), ..config }))
 }
 
-/// Folder of the store. One with other files is refused, and `data_dir` holds the identity; a store that is there
-/// already stays.
+/// Returns the store's folder. A store rejects a folder with other files and `data_dir` holds the identity,
+/// so new stores use a subfolder. An existing store stays in place.
 fn store_folder(data_dir: &Path) -> PathBuf {
     if data_dir.join("starling.redb").exists() { data_dir.to_owned() } else { data_dir.join("store") }
 }
 
-/// Runs until told to stop.
+/// Runs the relay until it is asked to stop.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     log::init(&args.log)?;
     let layers = Layers::read(&args.config)?
@@ -154,8 +156,8 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
         let folder = &config.data_dir;
         std::fs::create_dir_all(folder)
             .map_err(|error| Failure::new(Code::Create, format!("{}: {error}", folder.display())))?;
-        // Ready once it is open, not once it has enrolled: a machine that starts without its coordinator must not wait
-        // for it.
+        // Report readiness once the port is open, without waiting for enrolment. Booting a machine must not
+        // block on an unreachable coordinator.
         let listener = Announced::new(listener);
         let stop = CancellationToken::new();
         let work = serve(above, config, listener, stop.clone());
@@ -163,7 +165,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// Serves the region until `stop`, and joins the coordinator above once all ports are open.
+/// Serves the region until `stop` is cancelled, and joins the upstream coordinator once all ports are open.
 async fn serve(
     above: ::worker::Config,
     config: ::coordinator::Config,
@@ -176,7 +178,7 @@ async fn serve(
         let _ = opened.send(());
         upstream.await.ok()
     };
-    // A relay never looks into a model.
+    // A relay never interprets a model, so its host needs no data.
     let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));
     let name = above.name.clone();
     let shutdown = stop.clone().cancelled_owned();
@@ -191,14 +193,15 @@ async fn serve(
     Err(refused)
 }
 
-/// Joins the coordinator above, and renews the certificate for as long as this is polled. Ends only if it is refused.
+/// Joins the upstream coordinator and renews the certificate while this future is polled. Returns only if
+/// joining fails.
 async fn join(
     above: ::worker::Config,
     is_open: oneshot::Receiver<()>,
     joined: oneshot::Sender<Upstream>,
 ) -> Box<dyn Error> {
     if is_open.await.is_err() {
-        // The relay could not open its ports, and ends for that.
+        // The relay could not open its ports and is exiting with that error.
         return std::future::pending().await;
     }
     let membership = match join_as(Role::Relay, &above, Arc::new(Outward::from_environment())).await {

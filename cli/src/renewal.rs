@@ -1,4 +1,4 @@
-//! Certificates of people and of programs that ask: renewed when they are used.
+//! Renews operator and observer certificates automatically when they are used.
 
 use crate::{exit::Failure, output, table};
 use identity::{Bundle, Identity};
@@ -8,10 +8,11 @@ use std::{
 };
 use worker::access::{Route, renew};
 
-/// A long-lived certificate is kept until so many seconds before its end: the new one may have a shorter life.
+/// Renewal starts at most this many seconds before expiry, because the new certificate may have a shorter
+/// lifetime.
 const LATEST_S: u64 = 10 * 24 * 3600;
 
-/// Key and certificate, and where they are kept.
+/// A client's key and certificate, with the file that stores them.
 #[derive(Debug)]
 pub(crate) struct Held {
     pub(crate) file: PathBuf,
@@ -19,7 +20,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// Renews the certificate if it ends soon. Where that fails, the holder is told how long it lasts.
+    /// Renews the certificate if it expires soon. If renewal fails, prints a warning with the expiry time.
     pub(crate) async fn renew_if_due(&self, route: &Route) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let holder = self.bundle.identity();
@@ -28,7 +29,7 @@ impl Held {
         }
         if let Err(status) = renew(route, &self.bundle, &self.file).await {
             output::note(format!(
-                "the certificate in {} ends at {} and could not be renewed: {}",
+                "the certificate in {} expires at {} and could not be renewed: {}",
                 self.file.display(),
                 table::instant(holder.not_after),
                 status.message()

@@ -5,10 +5,10 @@ use experiments::rule::OwnRules;
 use proto::spec::RunSpec;
 use std::path::Path;
 
-/// Reads and checks a run file; what is wrong is found here rather than far away.
+/// Reads and validates a run file locally, so that errors are reported before it is submitted.
 pub(crate) fn read_spec(file: &Path) -> Result<(String, RunSpec), Failure> {
     let mut text = output::read_settings(file)?;
-    // What is no TOML is explained below.
+    // Invalid TOML is reported by `from_toml` below.
     if let Ok(mut table) = text.parse::<toml::Table>()
         && OwnRules::beside(file).fill_in(&mut table)?
     {

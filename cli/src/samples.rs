@@ -1,4 +1,4 @@
-//! Every file in deploy/ is what the program reads, and the annotated ones leave no key out.
+//! Tests that every sample in deploy/ parses, and that the annotated samples document every key.
 
 use crate::{config::Layers, coordinator, exit::Failure, relay, run_file::read_spec, worker};
 use identity::{Fingerprint, Token};
@@ -14,7 +14,7 @@ fn check(file: &Path) -> Result<(), Failure> {
     match name.split(['.', '-']).next() {
         Some("coordinator") => coordinator::configure(&Layers::read(file)?).map(drop),
         Some("worker") => {
-            // Paths that containers mount are not here.
+            // Paths that containers mount do not exist here, so substitute a token file.
             let token = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&token, Token::create(Fingerprint::of(b"an authority")).text()).unwrap();
             let is_mounted = std::fs::read_to_string(file).unwrap().contains("\ntoken_file = ");
@@ -34,7 +34,7 @@ fn every_sample_is_read_without_a_complaint() {
     for folder in ["samples", "compose", "peers"] {
         for entry in std::fs::read_dir(deploy(folder)).unwrap() {
             let file = entry.unwrap().path();
-            // Files of other programs are theirs to read.
+            // Skip the files of other programs.
             if file.extension().is_none_or(|ending| ending != "toml") {
                 continue;
             }
@@ -45,7 +45,7 @@ fn every_sample_is_read_without_a_complaint() {
     assert!(files >= 8, "{files} samples");
 }
 
-/// Keys of nested objects, without those under `skip`.
+/// Collects the keys of nested objects, except those under `skip`.
 fn keys(value: &Value, skip: &[&str], found: &mut Vec<String>) {
     for (key, inner) in
         value.as_object().into_iter().flatten().filter(|(key, _)| !skip.contains(&key.as_str()))
@@ -75,7 +75,7 @@ fn annotated_samples_have_every_key() {
     assert_explains("samples/coordinator.toml", &own, &[]);
     let own: serde_json::Map<String, Value> =
         relay::OWN.iter().map(|key| ((*key).to_owned(), Value::Null)).collect();
-    // Better given in the environment.
+    // The sample omits `token`, which is better passed in the environment.
     assert_explains("samples/relay.toml", &own.into(), &["token"]);
     let mut config = ::worker::Config::new("w".parse().unwrap());
     config.share = Some(::worker::Share { index: 0, of: 1 });

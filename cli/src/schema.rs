@@ -1,4 +1,4 @@
-//! `starling schema`: the schema of a run from the data of its sites, or from what they tell of them.
+//! `starling schema`: builds a run's schema from the sites' data or from their summary files.
 
 use crate::{
     exit::{Code, Failure},
@@ -13,34 +13,39 @@ use proto::spec::{
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Makes the schema of a run: its columns, the form of its images or the alphabet of its text, its classes, and one
-/// scale for all sites.
+/// Builds the data schema that all sites of a run share.
 ///
-/// FILES are tables, folders of images or texts, and files that sites have made of theirs with --tell. Those hold names,
-/// kinds and exact sums. Values that occur fewer than 5 times and sums that could reveal a cell are withheld. The result
-/// is [data.schema] of a run file: `starling schema site-*.json >> run.toml`. For a private run use --template. Sites may
-/// order and spell columns and classes differently; all conflicts are reported at once. JSON: one object with schema (or
-/// template) and notes.
+/// A schema defines the columns, image shape or text alphabet, the classes, and a common scaling.
+///
+/// FILES are tables, image folders, text files, or summaries that sites created with --tell. A summary
+/// contains names, types and exact sums. It withholds values that occur fewer than 5 times and sums that
+/// could reveal a cell. Sites may order and spell columns and classes differently, and all conflicts are
+/// reported at once.
+///
+/// The output is the [data.schema] section of a run file. For a private run, use --template.
+///
+/// JSON fields: schema (or template), notes.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Tables (.csv, .tsv, .xlsx and others), folders of images, texts (.txt), or what other sites told
+    /// Tables (.csv, .tsv, .xlsx and others), image folders, text files (.txt) or site summaries (.json)
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// Writes what this site tells of its data, for whoever makes the schema
+    /// Writes a summary of this site's data to FILE, to send to the person who builds the schema
     #[arg(long, value_name = "FILE")]
     tell: Option<PathBuf>,
     /// Name of this site in messages [default: the name of its file or folder]
     #[arg(long, value_name = "NAME", requires = "tell")]
     site: Option<String>,
-    /// Rows and columns that images are scaled to, if they have several sizes
+    /// Height and width to resize images to, if their sizes differ
     #[arg(long, value_name = "PIXELS", value_parser = clap::value_parser!(u16).range(1..))]
     size: Option<u16>,
-    /// Prints a table's schema with ranges to fill in, in place of measured means and deviations: for private runs
+    /// Prints a table schema with ranges to fill in instead of measured means and deviations, for private
+    /// runs
     #[arg(long, conflicts_with = "tell")]
     template: bool,
     #[command(flatten)]
     reading: Reading,
-    /// Replaces the file of --tell
+    /// Overwrites the --tell file if it exists
     #[arg(long)]
     force: bool,
     /// Prints JSON instead of TOML
@@ -48,7 +53,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Describes, and agrees.
+/// Runs `starling schema`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let mut told = Vec::new();
     let mut notes = Vec::new();
@@ -89,7 +94,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     output::line(text.trim_end())
 }
 
-/// Describes the sites of a file or folder, with notes for their owner.
+/// Summarises the sites in a file or folder. Also returns notes for the data owner.
 fn describe(args: &Args, file: &Path) -> Result<(Vec<Site>, Vec<String>), Failure> {
     if file.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("json")) {
         let site: Site = serde_json::from_str(&output::read_settings(file)?).map_err(|error| {

@@ -1,5 +1,4 @@
-//! Outputs of a model for all examples of a data set, for the commands that judge and predict, and how the model wants the
-//! data to be read.
+//! Inference helpers shared by `evaluate` and `predict`.
 
 use crate::exit::{Code, Failure};
 use data::Dataset;
@@ -7,10 +6,10 @@ use engine::{EngineError, Model, read_notes};
 use proto::spec::schema::Schema;
 use std::path::Path;
 
-/// Examples in a forward pass; memory depends on it, results do not.
+/// Examples per forward pass. This affects memory use but not results.
 const BATCH: usize = 1024;
 
-/// The schema on which the sites of a model's run agreed, if its `file` tells it; `bytes` are what the file holds.
+/// Returns the schema stored in a model file, if any. `bytes` are the contents of `file`.
 pub(crate) fn schema_of(file: &Path, bytes: &[u8]) -> Result<Option<Schema>, Failure> {
     let damaged =
         |error: &dyn std::fmt::Display| Failure::new(Code::Data, format!("{}: {error}", file.display()));
@@ -19,7 +18,7 @@ pub(crate) fn schema_of(file: &Path, bytes: &[u8]) -> Result<Option<Schema>, Fai
     schema.map_err(|error| damaged(&error))
 }
 
-/// The model's outputs: row-major, one row for each prediction.
+/// Returns the model's outputs in row-major order, with one row per prediction.
 pub(crate) fn outputs(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f32>, Failure> {
     let all: Vec<usize> = (0..data.len()).collect();
     let mut outputs = Vec::new();
@@ -29,13 +28,13 @@ pub(crate) fn outputs(model: &Model, w: &[f32], data: &Dataset) -> Result<Vec<f3
     Ok(outputs)
 }
 
-/// Failure of a model that cannot be computed, or whose provider gives no answer.
+/// Converts an engine error into a failure. A provider that does not respond is not an internal error.
 pub(crate) fn failed(error: &EngineError) -> Failure {
     let is_asked = matches!(error, EngineError::Unanswered(_));
     Failure::new(if is_asked { Code::Failed } else { Code::Internal }, error)
 }
 
-/// Probabilities of the classes.
+/// Converts logits to class probabilities.
 pub(crate) fn softmax(logits: &[f32]) -> Vec<f64> {
     let largest = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
     let powers: Vec<f64> = logits.iter().map(|v| (f64::from(*v) - f64::from(largest)).exp()).collect();
@@ -43,7 +42,8 @@ pub(crate) fn softmax(logits: &[f32]) -> Vec<f64> {
     powers.iter().map(|power| power / sum).collect()
 }
 
-/// Logarithm of a class's probability against that of all others: it tells examples apart that are all but certain.
+/// Returns the log-odds of a class against all others. Unlike probabilities, log-odds still rank near-certain
+/// examples.
 pub(crate) fn log_odds(logits: &[f32], class: usize) -> f64 {
     let others =
         || logits.iter().enumerate().filter(|(other, _)| *other != class).map(|(_, v)| f64::from(*v));

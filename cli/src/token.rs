@@ -1,4 +1,4 @@
-//! `starling token create`: lets one machine, or one person, join.
+//! `starling token create`: creates a join token for enrolling a machine or a person.
 
 use crate::{
     client::{Operator, Remote},
@@ -10,7 +10,7 @@ use identity::Role;
 use proto::{limits, v1};
 use serde_json::json;
 
-/// Makes one-time join tokens.
+/// Creates join tokens for enrolling with a coordinator.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -19,18 +19,20 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Prints a token that lets one machine enrol, once, or several; JSON: an object with token, id, expires
+    /// Creates a join token, which is single-use by default.
+    ///
+    /// JSON fields: token, id, expires.
     Create {
-        /// worker, operator, observer or relay
+        /// Role to enrol as: worker, operator, observer or relay
         #[arg(long, default_value = "worker")]
         role: Role,
-        /// The holder's name, or how it begins, such as 'edge-*'; without it, it chooses one
+        /// The holder's name, or a prefix pattern such as 'edge-*' [default: the holder chooses]
         #[arg(long)]
         name: Option<String>,
-        /// How many machines may enrol with it
+        /// Number of machines that can enrol with the token
         #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
         uses: u32,
-        /// How long the token can be used, such as 90s, 30m, 12h or 7d
+        /// Validity of the token, such as 90s, 30m, 12h or 7d
         #[arg(long, default_value = "1h", value_name = "TIME", value_parser = seconds)]
         valid: u64,
         #[command(flatten)]
@@ -38,7 +40,7 @@ enum What {
     },
 }
 
-/// Seconds in a text such as `12h`.
+/// Parses a duration such as `12h` into seconds.
 fn seconds(text: &str) -> Result<u64, String> {
     let wrong = || format!("`{text}`: expected a time such as 90s, 30m, 12h or 7d");
     let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 24 * 3600)];
@@ -53,7 +55,7 @@ fn seconds(text: &str) -> Result<u64, String> {
     Err(format!("`{text}`: expected at most {} days", limits::TOKEN_MAX_S / (24 * 3600)))
 }
 
-/// The wire's role.
+/// Converts a role to its protobuf form. Fails for roles that cannot enrol with a token.
 pub(crate) fn wire(role: Role) -> Result<v1::Role, Failure> {
     match role {
         Role::Worker => Ok(v1::Role::Worker),
@@ -66,7 +68,7 @@ pub(crate) fn wire(role: Role) -> Result<v1::Role, Failure> {
     }
 }
 
-/// Does what was asked.
+/// Runs `starling token create`.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     let What::Create { role, name, uses, valid, remote } = args.what;
     life::runtime()?.block_on(async {
@@ -76,7 +78,7 @@ pub(crate) fn main(args: Args) -> Result<(), Failure> {
         if remote.json {
             return output::line(json!({ "token": made.token, "id": made.id, "expires": made.expires }));
         }
-        // The token alone on stdout, so that it can be piped; it is shown this once.
+        // Print only the token on stdout, so that it can be piped. It cannot be shown again.
         let whom = if uses == 1 { format!("one {role}") } else { format!("{uses} {role}s") };
         output::note(format!("valid until {}, for {whom}", table::instant(made.expires)));
         output::line(made.token)

@@ -1,4 +1,4 @@
-//! Questions to peers: how they stand, and their models.
+//! A client that queries peers for their status and models.
 
 use crate::{
     exit::{Code, Failure, chain},
@@ -20,10 +20,10 @@ use std::{
 use tokio::time::timeout;
 use tonic::Status;
 
-/// Peer that is asked, and who asks it.
+/// The address of a peer and the identity to authenticate with.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Who {
-    /// The peer that is asked, as HOST:PORT
+    /// Address of the peer, as HOST:PORT
     #[arg(long, value_name = "ADDR", env = "STARLING_PEER", default_value = "127.0.0.1:7079")]
     pub(crate) peer: String,
     /// Your key and certificate, from `starling ca init`
@@ -31,7 +31,7 @@ pub(crate) struct Who {
     pub(crate) identity: PathBuf,
 }
 
-/// Somebody who may ask peers.
+/// An authenticated client for calls to peers.
 pub(crate) struct Asked(Net);
 
 /// Weighted mean of the models of all reachable peers.
@@ -39,7 +39,7 @@ pub(crate) struct Consensus {
     pub(crate) header: ExportHeader,
     pub(crate) model: Vec<f32>,
     pub(crate) peers: Vec<String>,
-    /// Mass of all these peers, Σ w.
+    /// The total push-sum mass of these peers, Σ w.
     pub(crate) mass: f64,
 }
 
@@ -67,7 +67,7 @@ impl Asked {
         self.status_of(address, None).await
     }
 
-    /// How the peer of that name stands, or whichever peer is at an address.
+    /// Returns the status of the peer at `address`. If `name` is given, the peer's certificate must match it.
     pub(crate) async fn status_of(
         &self,
         address: &str,
@@ -92,7 +92,7 @@ impl Asked {
         reply.map_err(|_| silent(address))?.map(drop).map_err(|status| failed(address, &status))
     }
 
-    /// Gives a peer a list of revoked certificates.
+    /// Sends a certificate revocation list to a peer.
     pub(crate) async fn revoke(&self, address: &str, list: &str) -> Result<(), Failure> {
         let mut client = self.client(address, ConnectionKind::Small)?;
         let request = v1::RevokeRequest { revocations: list.to_owned() };
@@ -100,7 +100,7 @@ impl Asked {
         reply.map_err(|_| silent(address))?.map(drop).map_err(|status| failed(address, &status))
     }
 
-    /// A peer's model, verified.
+    /// Downloads and verifies a peer's model.
     pub(crate) async fn model(&self, address: &str) -> Result<(ExportHeader, Vec<f32>), Failure> {
         let mut client = self.client(address, ConnectionKind::Vectors)?;
         let request = v1::ModelRequest { digest: Vec::new(), offset: 0 };
@@ -122,7 +122,7 @@ impl Asked {
         Ok((header, assembler.finish().map_err(export::damaged)?))
     }
 
-    /// `Σ w z / Σ w` over the live peers that a peer can reach, itself included.
+    /// Computes `Σ w z / Σ w` over the live peers that the given peer can reach, including itself.
     pub(crate) async fn consensus(&self, address: &str) -> Result<Consensus, Failure> {
         let first = self.status(address).await?;
         let members =
@@ -181,7 +181,8 @@ fn failed(address: &str, status: &Status) -> Failure {
             let why = chain(status);
             let text = format!(
                 "no peer answers at {address} ({why}); check that `starling peer` is running there, that host \
-                 and port are right (--peer or STARLING_PEER), and that both have certificates of one authority"
+                 and port are right (--peer or STARLING_PEER), and that both have certificates from the \
+                 same authority"
             );
             Failure::new(Code::Unavailable, text)
         }

@@ -1,4 +1,4 @@
-//! Peers of one run as child processes on loopback: what the demo and the measurements stand on.
+//! Runs the peers of one run as child processes on loopback, for the demo and the benchmarks.
 
 use super::ask::{Asked, Who};
 pub(crate) use crate::loopback::name;
@@ -19,19 +19,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Peers are asked so often.
+/// Interval between status polls.
 const LOOK: Duration = Duration::from_millis(300);
-/// Peers that do not move for so long are stuck.
+/// Time without progress after which the peers are considered stuck.
 const STUCK: Duration = Duration::from_mins(5);
 
 /// Peers to start, their run and their data.
 pub(crate) struct PeersPlan<'a> {
-    /// Folder for configurations, certificates, logs and state; exists.
+    /// An existing folder for configurations, certificates, logs and state.
     pub(crate) folder: &'a Path,
     pub(crate) peers: usize,
     /// The run file's content.
     pub(crate) run: String,
-    /// The data set and its name, of which peer i gets part i.
+    /// The data set's name and source. Peer `i` gets shard `i`.
     pub(crate) data: Option<(String, Source)>,
 }
 
@@ -44,11 +44,11 @@ pub(crate) struct Peers {
 }
 
 impl PeersPlan<'_> {
-    /// Makes the authority unless there is one, certificates and configurations, and starts everybody.
+    /// Creates the authority if necessary, writes certificates and configurations, and starts all peers.
     pub(crate) fn start(&self) -> Result<Peers, Failure> {
         output::write_file(&self.folder.join("run.toml"), true, &[self.run.as_bytes()])?;
         let authority = loopback::authority(self.folder)?;
-        // A peer that is started again keeps its address.
+        // Use fixed addresses, so that a restarted peer keeps its address.
         let addresses = loopback::free_addresses(self.peers).map_err(Failure::internal)?;
         let mut processes = Vec::new();
         for index in 0..self.peers {
@@ -86,8 +86,8 @@ impl PeersPlan<'_> {
 }
 
 impl Peers {
-    /// Waits until every peer that is there has done all rounds; tells the slowest round and how many
-    /// answer. A peer may die meanwhile: the others go on.
+    /// Waits until every live peer has finished all rounds. Calls `tell` with the slowest peer's round and
+    /// the number of responding peers. If a peer dies, the others continue.
     pub(crate) async fn finished(
         &mut self,
         mut tell: impl FnMut(u64, usize),
@@ -119,19 +119,23 @@ impl Peers {
                 return Ok(statuses);
             }
             if moved.elapsed() > STUCK {
-                let text =
-                    format!("no peer has moved for {} s; see {}", STUCK.as_secs(), self.logs.display());
+                let text = format!(
+                    "no peer has made progress for {} s; see {}",
+                    STUCK.as_secs(),
+                    self.logs.display()
+                );
                 return Err(Failure::new(Code::Failed, text));
             }
         }
     }
 
-    /// Process ids of those who run.
+    /// Returns the process IDs of the running peers.
     pub(crate) fn ids(&self) -> Vec<u32> {
         self.processes.iter().filter_map(Process::id).collect()
     }
 
-    /// Stops those who are left. One that ended before is no failure: peers may die.
+    /// Stops the remaining peers. A peer that exited earlier is not an error, because runs tolerate peer
+    /// failures.
     pub(crate) async fn stop(mut self) -> Result<(), Failure> {
         let with = |mut process: Process| (process.is_running(), process);
         let (running, ended): (Vec<_>, Vec<_>) =
@@ -150,13 +154,13 @@ impl Peers {
     }
 }
 
-/// Whether a peer has done all rounds and written the line of the last.
+/// Returns true if a peer has finished all rounds and recorded the last round's metrics.
 fn is_done(status: &PeerStatusReply) -> bool {
     let metrics: Value = serde_json::from_str(&status.metrics).unwrap_or_default();
     status.phase == "finished" && metrics["round"].as_u64() == status.rounds.checked_sub(1)
 }
 
-/// The lines of a peer's `metrics.jsonl`.
+/// Reads the records of a peer's `metrics.jsonl`.
 pub(crate) fn metrics(state_dir: &Path) -> Result<Vec<Value>, Failure> {
     let lines = output::read_text(&state_dir.join("metrics.jsonl"))?;
     Ok(lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())

@@ -1,4 +1,4 @@
-//! `starling peer`: the life of a peer of a decentralised run, and what peers tell about it.
+//! `starling peer`: runs a peer of a decentralised run, or queries running peers.
 
 pub(crate) mod ask;
 pub(crate) mod fleet;
@@ -21,10 +21,11 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use tokio_util::sync::CancellationToken;
 
-/// Takes part in a decentralised run until SIGTERM or SIGINT, or asks a peer about it.
+/// Runs a peer of a decentralised run, or queries running peers.
 ///
-/// Flags win over environment variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), those over the
-/// file. A peer that is started again goes on from its stored state.
+/// Without a subcommand, the peer runs until it receives SIGTERM or SIGINT. A restarted peer resumes from its
+/// stored state. Flags override environment variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), which
+/// override the configuration file.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Args {
@@ -36,19 +37,19 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Args)]
 struct Serve {
-    /// The run file
+    /// Run file (TOML)
     #[arg(long, value_name = "FILE")]
     run: Option<PathBuf>,
-    /// Address to listen on; port 0 takes any free port
+    /// Address to listen on; port 0 selects a free port
     #[arg(long, value_name = "ADDR")]
     listen: Option<std::net::SocketAddr>,
-    /// First weights of the run's model (safetensors); all peers must have the same
+    /// Initial model weights (safetensors); must be identical on all peers
     #[arg(long, value_name = "FILE")]
     weights: Option<PathBuf>,
-    /// Name of the model that the process which starts this one answers for; absent: any
+    /// Name of the model that the parent process trains [default: any model]
     #[arg(long, value_name = "NAME")]
     model: Option<String>,
-    /// Ends when all peers have done all rounds
+    /// Exits when all peers have finished all rounds
     #[arg(long)]
     until_done: bool,
     #[command(flatten)]
@@ -57,8 +58,10 @@ struct Serve {
 
 #[derive(Debug, Subcommand)]
 enum Ask {
-    /// How a peer stands: round, members, mass, w, consensus distance; JSON: one object, with name, run,
-    /// phase, round, rounds, epoch, members, w, holding, account, balanced, metrics, topology
+    /// Shows a peer's round, members, push-sum mass and consensus distance.
+    ///
+    /// JSON fields: name, run, phase, round, rounds, epoch, incarnation, members, w, holding, account,
+    /// balanced, metrics, topology.
     Status {
         #[command(flatten)]
         who: Who,
@@ -66,22 +69,32 @@ enum Ask {
         #[arg(long)]
         json: bool,
     },
-    /// Shows all peers of a run until they are done, without taking part: state, round, mass, consensus
-    /// distance, bytes; JSON: one object a look, with run, time_ms, ignored and peers: name, address,
+    /// Monitors all peers of a run until they finish, without taking part.
+    ///
+    /// Shows each peer's state, round, mass, consensus distance and traffic.
+    ///
+    /// JSON fields (one object per poll): run, time_ms, ignored, peers. Each peer has name, address,
     /// incarnation, state, suspected_by, last_heard_s, trouble, phase, round, rounds, epoch, w, holding,
     /// account, balanced, consensus_distance, consensus_predicted, mass, mass_published, bytes_sent,
-    /// bytes_received, epsilon
+    /// bytes_received and epsilon.
     Observe(observe::Observe),
-    /// Writes a peer's de-biased model z = x/w as safetensors; JSON: one object, with run, peer, round,
-    /// digest, parameters, file
+    /// Exports a peer's de-biased model z = x/w as safetensors.
+    ///
+    /// JSON fields: run, peer, round, digest, parameters, average, best, file.
     Export(Taken),
-    /// Writes the consensus model of all peers that can be reached, Σ x / Σ w; JSON: as for `export`, and
-    /// peers, mass
+    /// Exports the consensus model Σ x / Σ w of all reachable peers as safetensors.
+    ///
+    /// JSON fields: run, round, digest, parameters, average, best, file, peers, mass.
     Consensus(Taken),
-    /// Lets a peer hand over what it holds and leave the run for good
+    /// Asks a peer to hand over its mass and leave the run permanently.
+    ///
+    /// JSON fields: peer, leaving.
     Leave {
         #[command(flatten)]
         who: Who,
+        /// Prints JSON instead of text
+        #[arg(long)]
+        json: bool,
     },
 }
 
@@ -89,10 +102,10 @@ enum Ask {
 struct Taken {
     #[command(flatten)]
     who: Who,
-    /// The file to write
+    /// Output file
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
-    /// Replaces an existing file
+    /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
     /// Prints JSON instead of text
@@ -100,7 +113,7 @@ struct Taken {
     json: bool,
 }
 
-/// Takes part, or asks.
+/// Runs a peer or the selected subcommand.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     match args.ask {
         Some(ask) => life::runtime()?.block_on(answer(ask)),
@@ -108,7 +121,7 @@ pub(crate) fn main(args: Args) -> Result<(), Failure> {
     }
 }
 
-/// All layers of a peer's configuration.
+/// Extracts and validates a peer's configuration.
 pub(crate) fn configure(layers: &Layers) -> Result<node::Config, Failure> {
     let config: node::Config = layers.extract()?;
     config.check().map_err(Failure::usage)?;
@@ -147,8 +160,11 @@ async fn answer(ask: Ask) -> Result<(), Failure> {
             output::line(if json { status_json(&status).to_string() } else { status_text(&status) })
         }
         Ask::Observe(args) => observe::main(&args).await,
-        Ask::Leave { who } => {
+        Ask::Leave { who, json } => {
             Asked::new(&who)?.leave(&who.peer).await?;
+            if json {
+                return output::line(json!({ "peer": who.peer, "leaving": true }));
+            }
             output::line(format!("{} is leaving", who.peer))
         }
         Ask::Export(Taken { who, to, force, json }) => {
@@ -179,7 +195,7 @@ async fn answer(ask: Ask) -> Result<(), Failure> {
     }
 }
 
-/// A status as `--json` prints it.
+/// Converts a peer's status to its `--json` form.
 pub(crate) fn status_json(status: &PeerStatusReply) -> Value {
     let parsed = |text: &str| serde_json::from_str::<Value>(text).unwrap_or(Value::Null);
     let members: Vec<Value> = status
@@ -211,7 +227,7 @@ fn status_text(status: &PeerStatusReply) -> String {
         ("phase", status.phase.clone()),
         ("round", format!("{} of {}", status.round, status.rounds)),
         ("mass", format!("w {:.6}, holding {:.6}, account {:.6}", status.w, status.holding, status.account)),
-        ("books", if status.balanced { "right" } else { "WRONG" }.to_owned()),
+        ("mass balance", if status.balanced { "correct" } else { "WRONG" }.to_owned()),
         (
             "consensus distance",
             format!("{} (predicted {})", number("consensus_distance"), number("consensus_predicted")),

@@ -11,57 +11,57 @@ use indicatif::ProgressBar;
 use privacy::{NoiseMultiplier, Probability};
 use serde_json::json;
 
-/// Audits a mechanism: a lower bound on its ε from what an attacker tells apart, against the ε that is
-/// claimed.
+/// Audits a mechanism empirically, comparing a lower bound on ε with the claimed ε.
 ///
-/// Each run is simulated with and without a canary (`local`: with it or its opposite), by the code that real
-/// runs use; the attacker adds up the log-likelihood ratios of its rounds. The bound holds with the
-/// --confidence; one above the claim proves the claim false, and the command fails. One below proves nothing.
+/// Each trial is simulated with and without a canary (for `local`, with the canary or its negation), using
+/// the same code as real runs. The attacker sums the log-likelihood ratios of the rounds. The bound holds
+/// with probability --confidence. A bound above the claim refutes the claim, and the command fails. A bound
+/// below the claim proves nothing.
 ///
-/// With --one-run a whole training run of a simulated federation is attacked, once: canaries (clients, or records
-/// with `dp-sgd`) are each put in or left out by a coin, and guessed from the model that comes out of it. The
-/// claim is then what the run's ledger says.
+/// --one-run attacks a single training run of a simulated federation. Each canary (a client, or a record with
+/// `dp-sgd`) is included at random, and the attacker guesses its membership from the final model. The claim
+/// is then the ε in the run's ledger.
 ///
-/// JSON: one object with mechanism, noise_multiplier, sampling_rate, rounds, delta, trials, confidence, mutation,
-/// claimed_epsilon, epsilon_at_least, claimed_mu and mu_at_least (null with sampling), violated; with --one-run
-/// canaries, included, guesses and right instead of trials.
+/// JSON fields: mechanism, noise_multiplier, sampling_rate, rounds, delta, trials, confidence, mutation,
+/// claimed_epsilon, epsilon_at_least, claimed_mu and mu_at_least (null with sampling), violated. With
+/// --one-run, the fields canaries, included, guesses and right replace trials.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Args {
     /// Mechanism to attack
     #[arg(long, value_enum, default_value = "central")]
     mechanism: Kind,
-    /// Standard deviation of the noise over the norm of one contribution
+    /// Standard deviation of the noise divided by the clipping norm
     #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
     noise_multiplier: NoiseMultiplier,
-    /// Probability of each unit to take part in a round (`central`), of each record in a step (`dp-sgd`)
+    /// Probability of sampling each unit per round (`central`) or each record per step (`dp-sgd`)
     #[arg(long, value_name = "Q", default_value = "1", value_parser = bounded::<Probability>)]
     sampling_rate: Probability,
-    /// Rounds of a run
+    /// Number of rounds per run
     #[arg(long, value_name = "T", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rounds: u32,
     /// δ of the claim
     #[arg(long, default_value = "1e-5", value_parser = delta)]
     delta: f64,
-    /// An ε that someone claims, instead of the accountants'
+    /// Claimed ε to test [default: the accountant's ε]
     #[arg(long, value_name = "EPSILON")]
     claimed: Option<f64>,
-    /// Runs with and runs without the canary
+    /// Number of trials with the canary, and again without it
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(20..=10_000_000))]
     trials: u32,
     /// Attacks one training run with many canaries instead of many runs with one
     #[arg(long, conflicts_with = "trials")]
     one_run: bool,
-    /// Canaries of --one-run
+    /// Number of canaries for --one-run
     #[arg(long, value_name = "N", default_value_t = 2_000, requires = "one_run",
           value_parser = clap::value_parser!(u32).range(10..=100_000))]
     canaries: u32,
-    /// How many of them are guessed, those of which the attacker is surest [default: a fifth]
+    /// Number of canaries to guess, most confident first [default: a fifth]
     #[arg(long, value_name = "N", requires = "one_run")]
     guesses: Option<u32>,
     /// Probability that the bound holds
     #[arg(long, value_name = "P", default_value = "0.99", value_parser = confidence)]
     confidence: Probability,
-    /// Breaks the mechanism on purpose, to see the audit catch it
+    /// Injects a fault into the mechanism, to check that the audit detects it
     #[arg(long, value_enum, default_value = "none")]
     mutation: Mutation,
     /// Seed of the simulation
@@ -94,17 +94,17 @@ impl Args {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Kind {
-    /// Noise of the coordinator on each round's sum (DP-FedAvg)
+    /// Central noise on each round's sum (DP-FedAvg)
     Central,
-    /// Noise of the coordinator that is correlated over the rounds (DP-FTRL, square root)
+    /// Central noise that is correlated across rounds (DP-FTRL, square-root factorisation)
     DpFtrl,
-    /// Noise of a worker on each step (DP-SGD)
+    /// Noise added by a worker at each step (DP-SGD)
     DpSgd,
-    /// Noise of a worker on its upload
+    /// Noise added by a worker to its upload
     Local,
-    /// Shares of discrete Gaussian noise, added up
+    /// Distributed discrete Gaussian noise
     DiscreteGaussianShares,
-    /// Shares of Skellam noise, added up
+    /// Distributed Skellam noise
     SkellamShares,
 }
 
@@ -123,11 +123,11 @@ impl From<Kind> for AuditedMechanism {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Mutation {
-    /// The mechanism as it is
+    /// No fault
     None,
-    /// Noise of half the standard deviation
+    /// Halves the standard deviation of the noise
     HalfNoise,
-    /// The canary is not clipped
+    /// Skips clipping the canary
     NoClip,
 }
 
@@ -152,14 +152,14 @@ fn confidence(text: &str) -> Result<Probability, String> {
 
 /// Runs the audit and prints its result.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    // Draws itself on a terminal only.
+    // The progress bar is only drawn on a terminal.
     let bar = if args.one_run { ProgressBar::hidden() } else { ProgressBar::new(2 * u64::from(args.trials)) };
     let report = audit::run(&args.options(), &|| bar.inc(1))?;
     bar.finish_and_clear();
     print(args, report)
 }
 
-/// Prints, and fails if the claim does not hold.
+/// Prints the report, and fails if the claim is refuted.
 fn print(args: &Args, report: AuditReport) -> Result<(), Failure> {
     let violated = report.is_violated();
     let AuditReport { evidence: from, claim, proved, counts: mut told } = report;

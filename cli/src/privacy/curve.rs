@@ -1,4 +1,4 @@
-//! `starling privacy curve`: the two pictures of a run's privacy.
+//! `starling privacy curve`: plots a run's trade-off curve and its ε by round.
 
 use super::{given::Run, picture};
 use crate::{exit::Failure, output};
@@ -11,26 +11,26 @@ use privacy::{
 use serde_json::json;
 use std::{num::NonZeroU64, path::PathBuf};
 
-/// ε at which the trade-off curve has tangents, up to the first whose δ is below 1e-9.
+/// Number of ε values at which tangents are computed, from 0 to the ε at δ = 1e-9.
 const TANGENTS: u32 = 48;
-/// Points of ε over the rounds.
+/// Number of points in the plot of ε by round.
 const ROUNDS: u64 = 24;
 
-/// Draws the trade-off curve of a run and its ε over the rounds, as SVG.
+/// Plots a run's privacy trade-off curve and its ε by round as SVG.
 ///
-/// The trade-off curve is the least share of errors of the second kind for each share of the first kind,
-/// when someone tells a data set from a neighbouring one. For sampled noise it is the best that the
-/// tangents at 48 values of ε prove.
+/// The trade-off curve gives the lowest type II error rate for each type I error rate of a test that
+/// distinguishes neighbouring data sets. With sampling, the curve is the best bound from tangents at 48
+/// values of ε.
 ///
-/// JSON: one object with file, trade_off (list of [type_1, type_2]) and epsilon (list of [rounds, epsilon]).
+/// JSON fields: file, trade_off (a list of [type_1, type_2]), epsilon (a list of [rounds, epsilon]).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     run: Run,
-    /// The SVG file
+    /// Output file (SVG)
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
-    /// Replaces the file
+    /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
     /// Prints JSON instead of text
@@ -38,12 +38,12 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Computes, draws and says where.
+/// Runs `starling privacy curve`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     output::refuse_existing(&args.to, args.force)?;
     let run = &args.run;
     let ledger = args.run.ledger()?;
-    // Draws itself on a terminal only.
+    // The progress bar is only drawn on a terminal.
     let bar = ProgressBar::new(u64::from(TANGENTS) + ROUNDS);
     let trade_off = trade_off(&ledger, &bar);
     let epsilon = over_rounds(run, &bar)?;
@@ -56,7 +56,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     output::line(format!("{}: the trade-off curve, and epsilon over the rounds", args.to.display()))
 }
 
-/// Errors of the second kind over those of the first.
+/// Returns the trade-off curve as pairs of type I and type II error rates.
 fn trade_off(ledger: &Ledger, bar: &ProgressBar) -> Vec<(f64, f64)> {
     let errors = (0..=200).map(|i| f64::from(i) / 200.0);
     if let Some(mu) = gaussian::mu(ledger, 1) {
@@ -65,7 +65,7 @@ fn trade_off(ledger: &Ledger, bar: &ProgressBar) -> Vec<(f64, f64)> {
     let most = report::epsilon(ledger, 1e-9, 1).epsilon.min(50.0);
     let mut profile = Vec::new();
     for i in 0..TANGENTS {
-        // Dense near 0, where most of the curve is.
+        // Sample densely near 0, which determines most of the curve.
         let epsilon = most * (f64::from(i) / f64::from(TANGENTS - 1)).powi(2);
         profile.push((epsilon, report::delta(ledger, epsilon, 1).0));
         bar.inc(1);

@@ -1,4 +1,4 @@
-//! `starling privacy delta`: with which probability a run may cost more than an ε.
+//! `starling privacy delta`: computes a run's δ for a given ε.
 
 use super::{
     given::joined,
@@ -12,27 +12,26 @@ use privacy::{Accountant, Budget, NoiseMultiplier, accountants::report};
 use serde_json::json;
 use std::num::{NonZeroU32, NonZeroU64};
 
-/// δ of a run with this noise in every round, for an ε.
+/// Computes δ for a given ε, noise multiplier and number of rounds.
 ///
-/// JSON: one object with unit, adjacency, sampling, noise_multiplier, rounds, epsilon, group, delta,
-/// accountant.
+/// JSON fields: unit, adjacency, sampling, noise_multiplier, rounds, epsilon, group, delta, accountant.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Standard deviation (Laplace: scale) of the noise over the norm of one contribution
+    /// Standard deviation of the noise (scale for Laplace) divided by the clipping norm
     #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
     noise_multiplier: NoiseMultiplier,
-    /// Rounds of the run
+    /// Number of rounds
     #[arg(long, value_name = "T")]
     rounds: NonZeroU64,
-    /// ε
+    /// ε at which to compute δ
     #[arg(long)]
     epsilon: f64,
     #[command(flatten)]
     setting: Setting,
-    /// Protects groups of so many units
+    /// Group size for group privacy
     #[arg(long, value_name = "K", default_value = "1")]
     group: NonZeroU32,
-    /// best, pure, gaussian, rdp, contour or pld
+    /// Privacy accountant: best, pure, gaussian, rdp, contour or pld
     #[arg(long, default_value = "best", value_parser = accountants)]
     accountant: Accountants,
     /// Prints JSON instead of text
@@ -40,9 +39,9 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Computes and prints.
+/// Runs `starling privacy delta`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
-    // The bounds of this ε are those of a budget's.
+    // Validate ε with the same limits as a budget.
     let epsilon = Budget::new(args.epsilon, 0.0).map_err(Failure::usage)?.epsilon();
     let ledger = args.setting.ledger(args.noise_multiplier, args.rounds)?;
     let group = args.group.get();

@@ -1,4 +1,4 @@
-//! `starling privacy epsilon`: what a run would cost.
+//! `starling privacy epsilon`: computes the privacy cost of a planned run.
 
 use super::{
     given::{Run, joined},
@@ -11,18 +11,18 @@ use crate::{
 use serde_json::json;
 use std::num::NonZeroU32;
 
-/// ε of a run with this noise in every round.
+/// Computes ε for a given δ, noise multiplier and number of rounds.
 ///
-/// JSON: one object with unit, adjacency, sampling, noise_multiplier, rounds, delta, group, epsilon (null
-/// if none is finite), accountant, and with --accountant all each accountant's epsilon or refused.
+/// JSON fields: unit, adjacency, sampling, noise_multiplier, rounds, delta, group, epsilon (null if
+/// infinite), accountant. --accountant all adds accountants, with epsilon or refused for each.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     run: Run,
-    /// Protects groups of so many units
+    /// Group size for group privacy
     #[arg(long, value_name = "K", default_value = "1")]
     group: NonZeroU32,
-    /// best, all, pure, gaussian, rdp, contour or pld
+    /// Privacy accountant: best, all, pure, gaussian, rdp, contour or pld
     #[arg(long, default_value = "best", value_parser = accountants)]
     accountant: Accountants,
     /// Prints JSON instead of text
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Computes and prints.
+/// Runs `starling privacy epsilon`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let run = &args.run;
     let group = args.group;

@@ -1,4 +1,4 @@
-//! Arguments of the subcommands: a run whose cost is wanted, or a budget that a run must keep to.
+//! Arguments shared by the privacy subcommands: a run to account for, or a budget to calibrate to.
 
 use super::setting::{Accountants, Setting, accountants, ask, bounded, delta, show};
 use crate::{
@@ -12,13 +12,13 @@ use std::num::NonZeroU64;
 /// A run with the same noise in every round.
 #[derive(Debug, clap::Args)]
 pub(super) struct Run {
-    /// Standard deviation (Laplace: scale) of the noise over the norm of one contribution
+    /// Standard deviation of the noise (scale for Laplace) divided by the clipping norm
     #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
     pub(super) noise_multiplier: NoiseMultiplier,
-    /// Rounds of the run
+    /// Number of rounds
     #[arg(long, value_name = "T")]
     pub(super) rounds: NonZeroU64,
-    /// δ: below 1 over the number of units
+    /// δ; should be below 1/n for n privacy units
     #[arg(long, value_parser = delta)]
     pub(super) delta: f64,
     #[command(flatten)]
@@ -26,12 +26,12 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Ledger of what the run releases.
+    /// Returns a ledger with the run's releases.
     pub(super) fn ledger(&self) -> Result<Ledger, Failure> {
         self.setting.ledger(self.noise_multiplier, self.rounds)
     }
 
-    /// Description for people.
+    /// Describes the run in one line.
     pub(super) fn text(&self) -> String {
         let noise = self.noise_multiplier.get();
         let setting = self.setting.text();
@@ -39,18 +39,18 @@ impl Run {
     }
 }
 
-/// A budget, and who takes part.
+/// A privacy budget, with the sampling assumptions.
 #[derive(Debug, clap::Args)]
 pub(super) struct Limit {
     /// ε of the budget
     #[arg(long)]
     epsilon: f64,
-    /// δ of the budget: below 1 over the number of units
+    /// δ of the budget; should be below 1/n for n privacy units
     #[arg(long, value_parser = delta)]
     delta: f64,
     #[command(flatten)]
     pub(super) setting: Setting,
-    /// best, pure, gaussian, rdp, contour or pld
+    /// Privacy accountant: best, pure, gaussian, rdp, contour or pld
     #[arg(long, default_value = "best", value_parser = accountants)]
     pub(super) accountant: Accountants,
     /// Prints JSON instead of text
@@ -59,12 +59,12 @@ pub(super) struct Limit {
 }
 
 impl Limit {
-    /// The budget.
+    /// Returns the validated budget.
     pub(super) fn budget(&self) -> Result<Budget, Failure> {
         Budget::new(self.epsilon, self.delta).map_err(Failure::usage)
     }
 
-    /// Prints what was found; `found` says which of the two it is.
+    /// Prints the calibration result. `found` starts the sentence and names the calibrated quantity.
     pub(super) fn answer(
         &self,
         noise: NoiseMultiplier,
@@ -89,7 +89,7 @@ impl Limit {
     }
 }
 
-/// Why no run keeps to the budget.
+/// Converts a calibration error into a failure, appending `advice`.
 pub(super) fn refused(error: CalibrationError, advice: &str) -> Failure {
     match error {
         CalibrationError::Ledger(error) => Failure::usage(error),
@@ -97,7 +97,7 @@ pub(super) fn refused(error: CalibrationError, advice: &str) -> Failure {
     }
 }
 
-/// Two objects as one.
+/// Merges two JSON objects.
 pub(super) fn joined(mut one: Value, other: Value) -> Value {
     if let (Value::Object(one), Value::Object(other)) = (&mut one, other) {
         one.extend(other);

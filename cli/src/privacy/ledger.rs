@@ -1,5 +1,5 @@
-//! `starling privacy ledger …`: what was released from each data set, on a coordinator or on a worker that adds
-//! noise itself. The lines are the truth; ε follows from them, for whoever computes it.
+//! `starling privacy ledger`: reads the record of releases from each data set, on a coordinator or on a
+//! worker that adds its own noise. A ledger stores releases rather than ε, so anyone can recompute ε from it.
 
 use super::{setting::word, verify::releases};
 use crate::{
@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use worker::ledger::Ledgers;
 
-/// The privacy ledgers of a coordinator or of a worker: one for each data set, over all runs.
+/// Shows, exports or resets the privacy ledgers of a coordinator or worker.
+///
+/// Each data set has one ledger, which covers all runs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -23,12 +25,14 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Shows what was released and what it cost; JSON: one object a line, with dataset, unit, adjacency,
-    /// releases, resets, delta, epsilon, accountant, accountants
+    /// Shows the releases from each data set and their total privacy cost.
+    ///
+    /// JSON fields (one object per data set): dataset, unit, adjacency, releases, resets, delta, epsilon,
+    /// accountant, accountants.
     Show {
-        /// The data set; all without it
+        /// Data set to show [default: all]
         dataset: Option<String>,
-        /// δ of the ε that are shown
+        /// δ at which ε is reported
         #[arg(long, default_value = "1e-5", value_parser = super::setting::delta)]
         delta: f64,
         #[command(flatten)]
@@ -36,14 +40,16 @@ enum What {
         #[command(flatten)]
         remote: Remote,
     },
-    /// Writes a ledger as it is, one JSON object a line; JSON: an object with dataset, entries, file
+    /// Exports a ledger as JSON lines, for `starling privacy verify`.
+    ///
+    /// JSON fields: dataset, entries, file.
     Export {
-        /// The data set
+        /// Name of the data set
         dataset: String,
-        /// The file to write
+        /// Output file
         #[arg(long, value_name = "FILE")]
         to: PathBuf,
-        /// Replaces the file if it exists
+        /// Overwrites the output file if it exists
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -51,11 +57,13 @@ enum What {
         #[command(flatten)]
         remote: Remote,
     },
-    /// Counts anew from here on; the lines before stay. JSON: as in `show`
+    /// Resets a ledger's privacy cost to zero, keeping its earlier entries.
+    ///
+    /// JSON fields: dataset, unit, adjacency, releases, resets, delta, epsilon, accountant, accountants.
     Reset {
-        /// The data set
+        /// Name of the data set
         dataset: String,
-        /// Why what was released does not count any more; kept in the ledger and the audit log
+        /// Why earlier releases no longer count; recorded in the ledger and the audit log
         #[arg(long)]
         reason: String,
         #[command(flatten)]
@@ -65,16 +73,16 @@ enum What {
     },
 }
 
-/// Folder of the ledgers.
+/// Selects between a worker's ledgers and the coordinator's.
 #[derive(Debug, clap::Args)]
 struct LedgerSource {
-    /// State directory of a worker, whose own ledgers these are, instead of a coordinator
+    /// Uses the ledgers in this worker state folder instead of the coordinator's
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
 }
 
 impl LedgerSource {
-    /// The ledger of that name; all without one.
+    /// Returns the ledger of `dataset`, or all ledgers if it is `None`.
     async fn journals(&self, dataset: Option<&str>, remote: &Remote) -> Result<Vec<Journal>, Failure> {
         let Some(dir) = &self.state_dir else {
             let ledgers =
@@ -99,10 +107,10 @@ impl LedgerSource {
             return read(&Operator::connect(&remote.target).await?.reset_ledger(dataset, reason).await?);
         };
         if reason.trim().is_empty() {
-            return Err(Failure::usage("a reset needs its reason: it is kept for ever"));
+            return Err(Failure::usage("a reset needs its reason, which is recorded permanently"));
         }
         let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
-        // A worker that runs would go on to count from what it knows.
+        // A running worker would keep counting from its in-memory ledger.
         let _lock = worker::client_state::lock(dir)
             .map_err(|error| failed(&format!("{error}; stop the worker first")))?;
         let mut ledgers = Ledgers::open(dir).map_err(|error| failed(&error))?;
@@ -115,7 +123,7 @@ fn nothing(dir: &Path, dataset: &str) -> Failure {
     Failure::new(Code::NotFound, format!("{}: no privacy ledger of `{dataset}`", dir.display()))
 }
 
-/// Does what was asked about ledgers.
+/// Runs the selected `starling privacy ledger` subcommand.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     life::runtime()?.block_on(answer(args.what))
 }
@@ -142,7 +150,7 @@ async fn answer(what: What) -> Result<(), Failure> {
                 return output::line(as_json(&journal, 1e-5));
             }
             output::line(format!(
-                "the ledger of `{dataset}` counts from zero again; reset {} times so far, its lines stay",
+                "the ledger of `{dataset}` counts from zero again; resets so far: {}; earlier entries are kept",
                 journal.resets()
             ))
         }
@@ -160,7 +168,7 @@ async fn show(
         return journals.iter().try_for_each(|journal| output::line(as_json(journal, delta)));
     }
     if journals.is_empty() {
-        return output::line("nothing was released under a privacy promise yet");
+        return output::line("nothing was released under a privacy guarantee yet");
     }
     let heading = ["data set", "unit", "adjacency", "releases", "resets", "ε", "at δ", "accountant"];
     let rows: Vec<Vec<String>> = journals.iter().map(|journal| row(journal, delta)).collect();
@@ -188,7 +196,7 @@ fn row(journal: &Journal, delta: f64) -> Vec<String> {
 
 fn as_json(journal: &Journal, delta: f64) -> Value {
     let best = report::epsilon(journal.ledger(), delta, 1);
-    // A ledger without a release costs nothing, whoever adds up.
+    // An empty ledger costs nothing under every accountant, so list none.
     let asked = if releases(journal.ledger()) == 0 { &[][..] } else { &Accountant::ALL[..] };
     let each = asked.iter().filter_map(|accountant| {
         Some((accountant.name().to_owned(), json!(accountant.epsilon(journal.ledger(), delta, 1).ok()?)))

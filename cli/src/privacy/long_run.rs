@@ -1,5 +1,5 @@
-//! `starling privacy long-run`: bounds for Noisy-FedAvg and Noisy-FedProx, each with what it assumes and
-//! against whom it holds.
+//! `starling privacy long-run`: privacy bounds for Noisy-FedAvg and Noisy-FedProx, with their assumptions and
+//! threat models.
 
 use super::setting::{bounded, delta, show};
 use crate::{exit::Failure, output};
@@ -10,26 +10,26 @@ use privacy::{
 };
 use serde_json::{Value, json};
 
-/// Verdict on a published formula that is no bound.
+/// The verdict printed for a published formula that is not a valid bound.
 const FALSE: &str = "false as stated: two rounds with linear losses already leak more; it never gates a run";
 
-/// Bounds for long runs in which every client adds Gaussian noise to its upload and one record of one
-/// client differs.
+/// Computes privacy bounds for long runs of Noisy-FedAvg and Noisy-FedProx.
 ///
-/// Composition always holds. A bound for the last model alone holds only where nobody sees an earlier
-/// one: it is refused under any other --threat.
+/// Every client adds Gaussian noise to its upload, and neighbouring data sets differ in one record of one
+/// client. The composition bound always holds. The last-iterate bound only holds if no earlier model is
+/// observed, so it requires --threat last-model-only.
 ///
-/// JSON: one object with threat, delta, bounds (a list of name, assumes, mu, epsilon) and, with
-/// --published, published (name, mu, epsilon, verdict).
+/// JSON fields: threat, delta, bounds (a list of objects with name, assumes, mu, epsilon). --published adds
+/// published (name, mu, epsilon, verdict).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// V: largest norm of a clipped gradient
+    /// V: gradient clipping norm
     #[arg(long, value_name = "V", value_parser = bounded::<Positive>)]
     clip: Positive,
-    /// m: clients, all of which take part in every round
+    /// m: number of clients, all of which take part in every round
     #[arg(long, value_name = "M", value_parser = clap::value_parser!(u32).range(1..))]
     clients: u32,
-    /// K: local steps of a round
+    /// K: local steps per round
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..))]
     steps: u32,
     /// μ: base step size
@@ -38,31 +38,31 @@ pub(crate) struct Args {
     /// L: every local loss has an L-Lipschitz gradient
     #[arg(long, value_name = "L", value_parser = bounded::<Positive>)]
     smoothness: Positive,
-    /// σ of each client's noise, in units of the model
+    /// σ: standard deviation of each client's noise, in model units
     #[arg(long, value_name = "SIGMA", value_parser = bounded::<Positive>)]
     noise: Positive,
-    /// Rounds of the run
+    /// Number of rounds
     #[arg(long, value_name = "T", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     rounds: u32,
-    /// δ: below 1 over the number of records
+    /// δ; should be below 1/n for n records
     #[arg(long, value_parser = delta)]
     delta: f64,
-    /// Step sizes over the rounds and local steps
+    /// Step size schedule
     #[arg(long, value_enum, default_value = "constant")]
     schedule: ScheduleName,
     /// α: proximal weight of FedProx, above the smoothness unless the losses are convex
     #[arg(long, value_name = "ALPHA", value_parser = bounded::<Positive>)]
     proximal: Option<Positive>,
-    /// Adversary that is to learn nothing
+    /// Threat model
     #[arg(long, value_enum, default_value = "every-model")]
     threat: ThreatName,
     /// Assumes that the server projects the model after each round onto a set of this diameter
     #[arg(long, value_name = "D", value_parser = bounded::<Positive>, conflicts_with = "convexity")]
     diameter: Option<Positive>,
-    /// Assumes that every local loss is strongly convex with this constant and that clipping never acts
+    /// Assumes that every local loss is strongly convex with this constant and that clipping is never active
     #[arg(long, value_name = "BETA", value_parser = bounded::<Positive>)]
     convexity: Option<Positive>,
-    /// Prints the formulas of arXiv 2408.15621, which are false as stated but for one
+    /// Also prints the formulas of arXiv 2408.15621, all but one of which are false as stated
     #[arg(long)]
     published: bool,
     /// Prints JSON instead of text
@@ -72,7 +72,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ScheduleName {
-    /// The base everywhere
+    /// The base step size at every step
     Constant,
     /// base/(k + 1) at local step k, the same in every round
     Cyclic,
@@ -84,11 +84,11 @@ enum ScheduleName {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ThreatName {
-    /// Whoever sees the averaged model of every round, as every client does
+    /// The adversary sees the averaged model of every round, as each client does
     EveryModel,
-    /// Whoever sees every single upload, as a server without secure aggregation does
+    /// The adversary sees every upload, as a server without secure aggregation does
     EveryUpload,
-    /// Whoever sees the last model only, published by a trusted aggregator
+    /// The adversary sees only the last model, published by a trusted aggregator
     LastModelOnly,
 }
 
@@ -189,7 +189,7 @@ impl Args {
         Ok(bounds)
     }
 
-    /// Name, μ and whether it is a bound.
+    /// Returns the published formula's name, its μ and a verdict on its validity.
     fn published(&self) -> Result<(&'static str, f64, &'static str), Failure> {
         let local = self.local();
         if let Some(alpha) = self.proximal {
@@ -211,7 +211,7 @@ impl Args {
     }
 }
 
-/// Computes and prints.
+/// Runs `starling privacy long-run`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     args.check()?;
     let bounds = args.bounds()?;

@@ -1,5 +1,5 @@
-//! `starling privacy …`: what a run costs, before and after it, one file each. Nothing here but
-//! `ledger` talks to a coordinator: the answers follow from numbers, or from a file.
+//! `starling privacy`: privacy accounting before and after a run, with one module per subcommand. Only
+//! `ledger` contacts a coordinator. The others work from their arguments or from files.
 
 mod audit;
 mod curve;
@@ -21,7 +21,7 @@ pub(crate) use setting::warn_of_run;
 use crate::exit::Failure;
 use clap::Subcommand;
 
-/// Privacy accounting: ε, noise, rounds, curves, bounds, and checks of ledgers and mechanisms.
+/// Plans, inspects and audits differential privacy guarantees.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -43,7 +43,7 @@ enum What {
     Release(release::Args),
 }
 
-/// Computes and prints.
+/// Runs the selected `starling privacy` subcommand.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     match args.what {
         What::Epsilon(args) => epsilon::main(&args),

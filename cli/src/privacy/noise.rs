@@ -1,24 +1,26 @@
-//! `starling privacy noise`: how much noise a budget asks for.
+//! `starling privacy noise`: calibrates the noise multiplier to a budget.
 
 use super::given::{Limit, refused};
 use crate::exit::Failure;
 use privacy::accountants::calibrate;
 use std::num::NonZeroU64;
 
-/// The least noise multiplier that keeps a run within a budget, up to a relative 1e-5.
+/// Finds the smallest noise multiplier that keeps a run within a privacy budget.
 ///
-/// JSON: one object with unit, adjacency, sampling, rounds, delta, noise_multiplier, epsilon (what that
-/// noise costs, at most the budget), accountant.
+/// The result has a relative precision of 1e-5.
+///
+/// JSON fields: unit, adjacency, sampling, rounds, delta, noise_multiplier, epsilon (the actual cost, at most
+/// the budget), accountant.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Rounds of the run
+    /// Number of rounds
     #[arg(long, value_name = "T")]
     rounds: NonZeroU64,
     #[command(flatten)]
     limit: Limit,
 }
 
-/// Computes and prints.
+/// Runs `starling privacy noise`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let Args { rounds, limit } = args;
     let noise = calibrate::noise(limit.budget()?, limit.accountant.one(), |z| {

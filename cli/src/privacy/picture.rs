@@ -1,4 +1,4 @@
-//! The trade-off curve and ε over the rounds, side by side.
+//! Plots the trade-off curve and ε by round side by side.
 
 use crate::{
     exit::{Code, Failure},
@@ -12,10 +12,10 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Points<'a> = &'a [(f64, f64)];
 type Drawn = Result<(), Box<dyn std::error::Error>>;
 
-/// Draws both.
+/// Returns both plots as one SVG document.
 ///
 /// # Errors
-/// If no ε is finite.
+/// Fails if no ε is finite.
 pub(super) fn svg(
     title: &str,
     trade_off: &[(f64, f64)],
@@ -91,7 +91,7 @@ mod tests {
         for want in ["run", "first kind", "second kind", "epsilon at delta 1e-5", "rounds", "</svg>"] {
             assert!(text.contains(want), "{want}");
         }
-        // The trade-off curve, what guessing gives, and epsilon, beside the axes.
+        // Besides the axes, there are three lines: the trade-off curve, the random-guessing diagonal and ε.
         assert!(text.matches("<polyline").count() >= 3 && !text.contains("NaN"));
     }
 

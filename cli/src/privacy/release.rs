@@ -10,26 +10,29 @@ use privacy::{Positive, Probability};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Tells how many records a data set has, of all or of each class, quantiles of what a model makes of them,
-/// or how good a model is on them, with exact discrete Gaussian noise (`opendp`), paid for by the ledger of a
-/// worker's state directory.
+/// Releases a differentially private statistic of a worker's data set.
 ///
-/// The draw is kept: the same --name tells the same numbers again, whatever happened in between, and costs
-/// nothing more.
+/// The statistic is a record count, per-class counts, quantiles of a per-record value, or a model's metrics.
+/// It gets exact discrete Gaussian noise (`opendp`) and is charged to the ledger in the worker's state
+/// folder.
 ///
-/// JSON: one object with dataset, name, what (and what else was asked: of, model, quantiles, up_to, bins),
-/// deviation, values, told (records or classes: the counts; quantiles: a list of quantile and value, null
-/// where the noise leaves none; metrics: examples, accuracy and loss, the last two null where hardly anything
-/// is left), epsilon (of the whole ledger), delta, paid (false if it had been).
+/// The result is stored. Repeating the command with the same --name returns the same numbers at no further
+/// cost, even if the data has changed.
+///
+/// JSON fields: dataset, name, what (with of, model, quantiles, up_to and bins where they apply), deviation,
+/// values, told (the result), epsilon (of the whole ledger), delta, paid (false for a repeated release). For
+/// records and classes, told holds the counts. For quantiles, it is a list of quantile and value, with null
+/// where noise leaves no estimate. For metrics, it has examples, accuracy and loss, the last two null if the
+/// noisy count is too small.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The data set: as for `starling simulate`
+    /// Data set, as for `starling simulate`
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Name of the data set in the ledger [default: that of the data]
+    /// Name of the data set in the ledger [default: the detected name]
     #[arg(long, value_name = "NAME", value_parser = plain)]
     dataset: Option<String>,
-    /// State directory of the worker whose ledger pays; stop the worker first
+    /// State folder of the worker whose ledger is charged; stop the worker first
     #[arg(long, value_name = "DIR")]
     state_dir: PathBuf,
     /// Name of the release
@@ -40,10 +43,10 @@ pub(crate) struct Args {
     /// Standard deviation of the noise on each count, in records
     #[arg(long, value_name = "SIGMA", value_parser = bounded::<Positive>)]
     deviation: Positive,
-    /// ε that the ledger may come to, at --delta
+    /// Maximum total ε of the ledger, at --delta
     #[arg(long, value_name = "EPSILON")]
     budget: Option<f64>,
-    /// δ of the ε that is shown
+    /// δ at which ε is reported
     #[arg(long, default_value = "1e-5", value_parser = delta)]
     delta: f64,
     /// Prints JSON instead of text
@@ -65,29 +68,29 @@ impl Args {
     }
 }
 
-/// Question as it is typed.
+/// The arguments that define the statistic.
 #[derive(Debug, clap::Args)]
 struct Asked {
-    /// Kind of the answer
+    /// Statistic to release
     #[arg(long, value_enum)]
     what: What,
-    /// Run file, which names the network; for quantiles and metrics
+    /// Run file that defines the network; required for quantiles and metrics
     #[arg(long, value_name = "FILE", required_if_eq_any = [("what", "quantiles"), ("what", "metrics")])]
     run: Option<PathBuf>,
-    /// The model; the run's first one without it
+    /// Model file [default: the run's initial model]
     #[arg(long, value_name = "FILE", requires = "run")]
     model: Option<PathBuf>,
-    /// Quantiles of what
+    /// Per-record value whose quantiles are released
     #[arg(long, value_enum, default_value = "gradient-norm")]
     of: Of,
-    /// Quantiles in rising order
+    /// Quantiles in ascending order
     #[arg(long, value_name = "P,...", value_delimiter = ',', default_value = "0.5", value_parser = bounded::<Probability>)]
     quantiles: Vec<Probability>,
-    /// A record's loss or norm counts as at most this; must not follow from the records
+    /// Upper bound at which each record's loss or norm is clipped; must not be derived from the records
     #[arg(long, value_name = "BOUND", value_parser = bounded::<Positive>,
           required_if_eq_any = [("what", "quantiles"), ("what", "metrics")])]
     up_to: Option<Positive>,
-    /// Equal parts of the axis from 0 to --up-to in which quantiles are looked for
+    /// Number of equal histogram bins between 0 and --up-to, for quantiles
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(2..=4_096))]
     bins: u32,
 }
@@ -98,18 +101,18 @@ enum What {
     Records,
     /// The number of records of each class
     Classes,
-    /// Quantiles of --of over the records, for example to choose a clipping norm by
+    /// Quantiles of --of over the records, for example to choose a clipping norm
     Quantiles,
-    /// Number of records, accuracy and mean loss of a model on them
+    /// The number of records, and a model's accuracy and mean loss on them
     Metrics,
 }
 
-/// A number that a model makes of a record.
+/// A value that a model computes for each record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Of {
-    /// L2 norm of the gradient of its loss
+    /// L2 norm of the record's loss gradient
     GradientNorm,
-    /// Its loss
+    /// The record's loss
     Loss,
 }
 
@@ -123,7 +126,7 @@ impl From<Of> for RecordStatistic {
 }
 
 impl Asked {
-    /// Reads the files that are named.
+    /// Builds the query, reading the run file and the model if they are given.
     fn read(&self) -> Result<Read, Failure> {
         let about = self.run.as_ref().map(|path| self.about(path)).transpose()?;
         let (model, about) = about.map_or((String::new(), None), |(model, about)| (model, Some(about)));
@@ -150,7 +153,7 @@ impl Asked {
         let read = |file: &PathBuf| Ok::<_, Failure>((file.clone(), read_whole(file)?));
         let file = self.model.as_ref().map(read).transpose()?;
         if let (None, Some((path, bytes))) = (&spec.data.schema, &file) {
-            // The run's sites may have agreed on one that its file did not have.
+            // The sites may have negotiated a schema that is not in the run file.
             spec.data.schema = schema_of(path, bytes)?;
         }
         let kind = serde_json::to_string(&spec.model).map_err(Failure::internal)?;
@@ -192,7 +195,7 @@ fn tell(args: &Args, report: &ReleaseReport) -> Result<(), Failure> {
         drawn.dataset,
         show(epsilon),
         args.delta,
-        if paid { "" } else { ": this was paid for before" }
+        if paid { "" } else { ": this release was charged before" }
     ))
 }
 

@@ -1,4 +1,4 @@
-//! `starling privacy rounds`: how long a run may be.
+//! `starling privacy rounds`: calibrates the number of rounds to a budget.
 
 use super::{
     given::{Limit, refused},
@@ -8,20 +8,20 @@ use crate::exit::Failure;
 use privacy::{NoiseMultiplier, accountants::calibrate};
 use std::num::NonZeroU64;
 
-/// The largest number of rounds that a budget allows.
+/// Finds the largest number of rounds that a privacy budget allows.
 ///
-/// JSON: one object with unit, adjacency, sampling, noise_multiplier, delta, rounds, epsilon (what they
-/// cost, at most the budget), accountant.
+/// JSON fields: unit, adjacency, sampling, noise_multiplier, delta, rounds, epsilon (the actual cost, at most
+/// the budget), accountant.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Standard deviation (Laplace: scale) of the noise over the norm of one contribution
+    /// Standard deviation of the noise (scale for Laplace) divided by the clipping norm
     #[arg(long, value_name = "Z", value_parser = bounded::<NoiseMultiplier>)]
     noise_multiplier: NoiseMultiplier,
     #[command(flatten)]
     limit: Limit,
 }
 
-/// Computes and prints.
+/// Runs `starling privacy rounds`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let Args { noise_multiplier: noise, limit } = args;
     let event = limit.setting.event(*noise, NonZeroU64::MIN);

@@ -1,4 +1,5 @@
-//! Arguments that the subcommands have in common: whose privacy, who takes part; and how an ε is shown.
+//! Shared arguments of the privacy subcommands (unit, adjacency, sampling and accountant), and formatting of
+//! ε.
 
 use crate::{exit::Failure, output};
 use clap::ValueEnum;
@@ -11,20 +12,20 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::num::NonZeroU64;
 
-/// A value under the name that it has in run files and ledgers.
+/// Parses a value by the name that it has in run files and ledgers.
 pub(super) fn named<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_value(Value::String(text.to_owned())).map_err(|error| error.to_string())
 }
 
-/// A number with bounds.
+/// Parses a number and validates its range.
 pub(super) fn bounded<T: TryFrom<f64, Error = ParameterError>>(text: &str) -> Result<T, String> {
-    let number: f64 = text.parse().map_err(|_| format!("`{text}` is no number"))?;
+    let number: f64 = text.parse().map_err(|_| format!("`{text}` is not a number"))?;
     T::try_from(number).map_err(|error| error.to_string())
 }
 
-/// δ, from 0 to below 1.
+/// Parses a δ in [0, 1).
 pub(super) fn delta(text: &str) -> Result<f64, String> {
-    let delta: f64 = text.parse().map_err(|_| format!("`{text}` is no number"))?;
+    let delta: f64 = text.parse().map_err(|_| format!("`{text}` is not a number"))?;
     Budget::new(1.0, delta).map(Budget::delta).map_err(|error| error.to_string())
 }
 
@@ -37,22 +38,23 @@ pub(super) enum Noise {
     Laplace,
 }
 
-/// Unit of privacy, the change that it hides, and who takes part in a round.
+/// The privacy unit, adjacency relation, mechanism and sampling scheme.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct Setting {
-    /// Unit whose privacy counts: client or record
+    /// Privacy unit: client or record
     #[arg(long, default_value = "client", value_parser = named::<Unit>)]
     unit: Unit,
-    /// Change to the data that is hidden: add_remove, zero_out or replace_one (moves a sum by two norms)
+    /// Adjacency relation: add_remove, zero_out or replace_one (which doubles the sensitivity)
     #[arg(long, default_value = "add_remove", value_parser = named::<Adjacency>)]
     adjacency: Adjacency,
-    /// The noise of a round
+    /// Noise distribution
     #[arg(long, value_enum, default_value = "gaussian")]
     mechanism: Noise,
-    /// Probability of each unit to take part in a round, drawn in secret; without it, everyone does
+    /// Probability of sampling each unit per round; the sample must stay secret [default: all units take
+    /// part]
     #[arg(long, value_name = "Q", value_parser = bounded::<Probability>)]
     sampling_rate: Option<Probability>,
-    /// Exactly so many of the population take part, without replacement; instead of --sampling-rate
+    /// Samples exactly N units per round without replacement, instead of --sampling-rate
     #[arg(long, value_name = "N", conflicts_with = "sampling_rate", requires = "population")]
     sample_size: Option<NonZeroU64>,
     /// Number of units that --sample-size draws from
@@ -69,12 +71,12 @@ impl Setting {
         }
     }
 
-    /// Number of units, if the draw tells it.
+    /// Returns the number of units, if `--population` was given.
     pub(super) fn population(&self) -> Option<u64> {
         self.population.map(NonZeroU64::get)
     }
 
-    /// `rounds` rounds with this noise.
+    /// Returns the ledger event for `rounds` rounds with this noise.
     pub(super) fn event(&self, noise_multiplier: NoiseMultiplier, rounds: NonZeroU64) -> Event {
         let mechanism = match self.mechanism {
             Noise::Gaussian => Mechanism::Gaussian { noise_multiplier },
@@ -83,12 +85,12 @@ impl Setting {
         Event { mechanism, sampling: self.sampling(), count: rounds }
     }
 
-    /// A ledger without a release.
+    /// Returns an empty ledger with this unit and adjacency.
     pub(super) fn empty(&self) -> Ledger {
         Ledger::new(self.unit, self.adjacency)
     }
 
-    /// The ledger of a run of so many rounds.
+    /// Returns the ledger of a run with `rounds` rounds.
     pub(super) fn ledger(
         &self,
         noise_multiplier: NoiseMultiplier,
@@ -99,12 +101,12 @@ impl Setting {
         Ok(ledger)
     }
 
-    /// Assumptions, for `--json`.
+    /// Returns the assumptions for `--json`.
     pub(super) fn json(&self) -> Value {
         json!({"unit": self.unit, "adjacency": self.adjacency, "sampling": self.sampling()})
     }
 
-    /// Assumptions in a sentence, for people.
+    /// Describes the assumptions in one line.
     pub(super) fn text(&self) -> String {
         let who = match self.sampling() {
             Sampling::Poisson { rate } => format!("taking part with probability {} each round", rate.get()),
@@ -117,21 +119,21 @@ impl Setting {
     }
 }
 
-/// Warns of a run whose δ promises nothing to so many clients.
+/// Warns if a client-level run's δ is too large for the number of clients.
 pub(crate) fn warn_of_run(spec: &RunSpec, clients: Option<u64>) {
     if let Some(privacy) = spec.privacy.as_ref().filter(|privacy| privacy.unit() == Unit::Client) {
         warn_of_delta(privacy.delta(), clients);
     }
 }
 
-/// Warns where δ promises nothing to so many units.
+/// Warns if δ is too large for the number of units.
 pub(super) fn warn_of_delta(delta: f64, units: Option<u64>) {
     if let Some(why) = units.and_then(|units| too_large(delta, units)) {
         output::note(format!("warning: {why}"));
     }
 }
 
-/// A mechanism that publishes one of `n` units in the clear has ε = 0 at δ = 1/n.
+/// Returns a warning if δ ≥ 1/n. At that δ, even publishing one of the n units in the clear has ε = 0.
 fn too_large(delta: f64, units: u64) -> Option<String> {
     (delta * units as f64 >= 1.0).then(|| {
         format!(
@@ -141,7 +143,7 @@ fn too_large(delta: f64, units: u64) -> Option<String> {
     })
 }
 
-/// The name of a value in ledgers.
+/// Returns the name that a value has in ledgers.
 pub(super) fn word(value: impl serde::Serialize) -> String {
     serde_json::to_value(value).ok().and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
 }
@@ -149,15 +151,15 @@ pub(super) fn word(value: impl serde::Serialize) -> String {
 /// Choice of accountants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Accountants {
-    /// The least ε among those that are sound for the ledger.
+    /// The smallest ε among the accountants that are sound for the ledger.
     Best,
-    /// Each, and the least.
+    /// The ε of every accountant, and the smallest of them.
     All,
     /// One accountant only.
     One(Accountant),
 }
 
-/// `best`, `all` or the name of one.
+/// Parses `best`, `all` or the name of an accountant.
 pub(super) fn accountants(text: &str) -> Result<Accountants, String> {
     match text {
         "best" => Ok(Accountants::Best),
@@ -170,16 +172,17 @@ pub(super) fn accountants(text: &str) -> Result<Accountants, String> {
 }
 
 impl Accountants {
-    /// The accountant that calibration is to use; `None` for the best.
+    /// Returns the accountant to calibrate with, or `None` to use the best.
     pub(super) fn one(self) -> Option<Accountant> {
         if let Self::One(one) = self { Some(one) } else { None }
     }
 }
 
-/// ε of a ledger by one accountant, or why it makes no statement.
+/// An accountant with its ε for a ledger, or the reason why it does not apply.
 pub(super) type Answer = (Accountant, Result<f64, String>);
 
-/// Answer of each accountant, if all are asked, and the least, at δ for groups of `group` units.
+/// Computes ε at `delta` for groups of `group` units. Returns every accountant's result, if all were
+/// requested, and the best result.
 pub(super) fn ask(which: Accountants, ledger: &Ledger, delta: f64, group: u32) -> (Vec<Answer>, Answer) {
     let one = |accountant: Accountant| -> Answer {
         (accountant, accountant.epsilon(ledger, delta, group).map_err(|refusal| refusal.to_string()))
@@ -203,12 +206,12 @@ pub(super) fn ask(which: Accountants, ledger: &Ledger, delta: f64, group: u32) -
     }
 }
 
-/// An ε as text.
+/// Formats an ε.
 pub(super) fn show(epsilon: f64) -> String {
     if epsilon.is_infinite() { "none is finite".to_owned() } else { format!("{epsilon:.6}") }
 }
 
-/// Answers of the accountants, for `--json`; an infinite ε is null.
+/// Formats the accountants' results for `--json`. An infinite ε becomes null.
 pub(super) fn answers_json(answers: &[Answer]) -> Value {
     let one = |(accountant, answer): &Answer| {
         let value = match answer {
@@ -220,7 +223,7 @@ pub(super) fn answers_json(answers: &[Answer]) -> Value {
     Value::Object(answers.iter().map(one).collect())
 }
 
-/// Answers of the accountants, for people.
+/// Formats the accountants' results as a table.
 pub(super) fn answers_text(answers: &[Answer]) -> String {
     let row = |(accountant, answer): &Answer| match answer {
         Ok(epsilon) => vec![accountant.name().to_owned(), show(*epsilon), String::new()],

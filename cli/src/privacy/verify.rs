@@ -1,4 +1,4 @@
-//! `starling privacy verify`: anyone's second opinion on an exported ledger.
+//! `starling privacy verify`: independently recomputes the ε of an exported ledger.
 
 use super::setting::{Accountants, Answer, answers_json, answers_text, ask, delta, show, word};
 use crate::{
@@ -9,26 +9,26 @@ use privacy::{Entry, Journal, Ledger};
 use serde_json::json;
 use std::{num::NonZeroU32, path::PathBuf};
 
-/// Recomputes ε of an exported ledger by every accountant that is sound for it.
+/// Recomputes the ε of an exported ledger with every accountant that is sound for it.
 ///
-/// Where an operator reset the ledger, what was released before does not count; the ε of all releases,
-/// as if it had not been reset, is given too.
+/// Releases before an operator's reset do not count. The ε of all releases, ignoring resets, is also
+/// reported.
 ///
-/// JSON: one object with file, dataset, unit, adjacency, releases, resets, delta, group, epsilon (null if
-/// none is finite), accountant, accountants (each one's epsilon or refused), epsilon_without_resets, torn
-/// (whether the last line has no end).
+/// JSON fields: file, dataset, unit, adjacency, releases, resets, delta, group, epsilon (null if infinite),
+/// accountant, accountants (epsilon or refused for each), epsilon_without_resets, torn (whether the last line
+/// is incomplete).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Lines of JSON, as exported
+    /// Ledger file from `starling privacy ledger export`
     #[arg(value_name = "LEDGER.jsonl")]
     file: PathBuf,
-    /// δ: below 1 over the number of units
+    /// δ; should be below 1/n for n privacy units
     #[arg(long, default_value = "1e-5", value_parser = delta)]
     delta: f64,
-    /// Protects groups of so many units
+    /// Group size for group privacy
     #[arg(long, value_name = "K", default_value = "1")]
     group: NonZeroU32,
-    /// An ε that someone claims: fails if the ledger costs more
+    /// Claimed ε; the command fails if the ledger's ε is larger
     #[arg(long, value_name = "EPSILON")]
     claimed: Option<f64>,
     /// Prints JSON instead of text
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// Reads, recomputes and prints.
+/// Runs `starling privacy verify`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let text = output::read_text(&args.file)?;
     let journal = Journal::parse(&text)
@@ -67,7 +67,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     } else {
         print(args, &journal, &all, accountant.name(), epsilon, ever)?;
         if torn {
-            output::note("the last line has no end and was left out: its release did not happen");
+            output::note("the last line is incomplete and was left out: its release did not happen");
         }
     }
     match args.claimed {
@@ -79,12 +79,12 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// How often something was released; a ledger from elsewhere may claim any number.
+/// Counts a ledger's releases. The sum saturates, because an untrusted ledger may contain any count.
 pub(super) fn releases(ledger: &Ledger) -> u64 {
     ledger.events().iter().fold(0, |sum, event| sum.saturating_add(event.count.get()))
 }
 
-/// All that was ever released.
+/// Returns a ledger of all releases, ignoring resets.
 fn everything(journal: &Journal) -> Result<Ledger, Failure> {
     let mut ledger = Ledger::new(journal.ledger().unit(), journal.ledger().adjacency());
     for entry in journal.entries() {
@@ -116,7 +116,7 @@ fn print(
     ))?;
     if journal.resets() > 0 {
         output::line(format!(
-            "it was reset {} times on an operator's word; without that, epsilon {}",
+            "it was reset {} times by an operator; without resets, epsilon {}",
             journal.resets(),
             show(ever)
         ))?;

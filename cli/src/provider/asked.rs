@@ -1,5 +1,5 @@
-//! Whoever answers for a prompt that a person judges or uses: a saved model in the provider's place, or the provider that a
-//! worker's configuration knows, within its budget.
+//! Selects the backend for a black-box prompt model: a saved model that stands in for the provider, or a
+//! provider from a worker's configuration, within its query budget.
 
 use super::frozen::FrozenArgs;
 use crate::{
@@ -14,27 +14,28 @@ use page::table::count;
 use proto::spec::{ModelSpec, Queries, RunSpec};
 use std::{path::PathBuf, sync::Arc};
 
-/// Where the answers come from, if the model is a prompt.
+/// Flags that select the provider for a black-box prompt model.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct AskedArgs {
     #[command(flatten)]
     frozen: FrozenArgs,
-    /// A worker's configuration, whose [provider.NAME] is asked for each example and paid for it, if the model is a prompt
+    /// For a black-box prompt model: worker configuration whose [provider.NAME] is queried, and billed, for
+    /// each example
     #[arg(long, value_name = "FILE", conflicts_with = "provider")]
     worker_config: Option<PathBuf>,
 }
 
 impl AskedArgs {
-    /// Whether somebody's budget is used.
+    /// Returns true if queries are charged to a worker's budget.
     pub(crate) fn has_budget(&self) -> bool {
         self.worker_config.is_some()
     }
 
-    /// Gives whoever answers for the network of a saved model; `None`: it is computed here. `run`: the one that it was
-    /// trained by, whose data must be allowed to go there.
+    /// Returns the provider for a saved model's network, or `None` if the network runs locally. If `run` is
+    /// given, its data must be allowed to go to that provider.
     ///
     /// # Errors
-    /// If the model is a prompt and nobody was named, or may not be asked for so many examples.
+    /// Fails if the model needs a provider and none was given, or if the budget does not cover `examples`.
     pub(crate) fn answers(
         &self,
         network: &ModelSpec,
@@ -45,10 +46,11 @@ impl AskedArgs {
         Ok(Some(self.find(provider, run, examples as u64, Some(examples))?.answers))
     }
 
-    /// Gives whoever answers in a simulation; `None`: the run asks nobody. `is_new`: nothing of it was paid for yet.
+    /// Returns the provider for a simulation, or `None` if the run needs none. `is_new` is true if no queries
+    /// have been charged for the run yet.
     ///
     /// # Errors
-    /// Those of [`Self::answers`].
+    /// Fails for the same reasons as [`Self::answers`].
     pub(crate) fn of_simulation(
         &self,
         run: &RunSpec,
@@ -62,7 +64,8 @@ impl AskedArgs {
         self.find(name, Some(run), all, None).map(Some)
     }
 
-    /// `judged`: examples that are all that is asked for, each once.
+    /// Opens the provider. `judged` is the number of examples if the caller only evaluates, querying each
+    /// example once.
     fn find(
         &self,
         name: &str,
@@ -75,8 +78,9 @@ impl AskedArgs {
         }
         let Some(file) = &self.worker_config else {
             return Err(Failure::usage(format!(
-                "the model is a prompt for the provider `{name}`: give a saved model that answers in its place with \
-                 --provider FILE, or with --worker-config FILE the configuration of a worker that may ask it"
+                "the model is a prompt for the provider `{name}`: pass a saved stand-in model with \
+                 --provider FILE, or the configuration of a worker that may query the provider with \
+                 --worker-config FILE"
             )));
         };
         let config = crate::worker::configure(&Layers::read(file)?)?;

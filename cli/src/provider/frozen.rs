@@ -1,4 +1,4 @@
-//! A saved model that is asked and not trained, read from its file.
+//! Loads a saved model for inference only.
 
 use crate::{
     exit::{Code, Failure},
@@ -12,22 +12,22 @@ use std::{
     sync::Arc,
 };
 
-/// The model that stands for a provider.
+/// Flags for a saved model that stands in for a provider.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct FrozenArgs {
-    /// Saved model that answers in the place of the run's provider (`black-box`); nothing is paid for
+    /// Saved model that stands in for the provider of a `black-box` run, at no cost
     #[arg(long, value_name = "FILE")]
     provider: Option<PathBuf>,
-    /// The run file that this model was trained by, where its own file does not say which network it is
+    /// Run file that the --provider model was trained with, if the model file does not specify its network
     #[arg(long, value_name = "FILE", requires = "provider")]
     provider_run: Option<PathBuf>,
 }
 
 impl FrozenArgs {
-    /// The model that was given, and its version.
+    /// Loads the stand-in model, if one was given, with its version.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the model cannot be read.
     pub(super) fn model(&self) -> Result<Option<(Arc<Frozen>, String)>, Failure> {
         let Some(file) = &self.provider else { return Ok(None) };
         let (model, version) = read(file, self.provider_run.as_deref(), "--provider-run")?;
@@ -35,11 +35,11 @@ impl FrozenArgs {
     }
 }
 
-/// Reads a saved model; gives it with a name for its version. `run`: the run file that says which network it is, and `flag`
-/// by which it is given.
+/// Loads a saved model and returns it with a version string. `run` is the run file that defines the network,
+/// and `flag` names its flag for error messages.
 ///
 /// # Errors
-/// If a file cannot be read, or none says which network it is.
+/// Fails if a file cannot be read or neither file specifies the network.
 pub(crate) fn read(file: &Path, run: Option<&Path>, flag: &str) -> Result<(Frozen, String), Failure> {
     let shown = file.display();
     let bytes = read_whole(file)?;

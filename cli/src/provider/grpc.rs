@@ -1,4 +1,4 @@
-//! The model behind `starling.v1.Provider`, for those who ask over gRPC.
+//! Serves a model over gRPC as `starling.v1.Provider`.
 
 use super::{Ask, QUESTION_BYTES, Served, scores};
 use proto::v1::{
@@ -15,7 +15,7 @@ use tonic::{
 
 struct Answering(Arc<Served>);
 
-/// Serves until told to stop.
+/// Serves until `stop` is cancelled.
 pub(super) async fn serve(
     listener: TcpListener,
     served: Arc<Served>,

@@ -1,4 +1,4 @@
-//! `starling provider`: a model behind an address that only answers, for those who do not want to hand it out.
+//! `starling provider`: serves a model for inference only, without disclosing its weights.
 
 mod asked;
 mod frozen;
@@ -31,30 +31,31 @@ use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, task::spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of the longest question: 32 colour photographs of 512 × 512 pixels as JSON.
+/// Maximum request size in bytes, enough for 32 colour images of 512 × 512 pixels as JSON.
 const QUESTION_BYTES: usize = 384 << 20;
-/// Longest time for an answer; whoever asks gives up before.
+/// Timeout for a response. Clients give up sooner.
 const ANSWER: Duration = Duration::from_mins(5);
 
-/// Answers for a built-in model that stays on this machine, until SIGTERM or SIGINT.
+/// Serves a built-in model as a black-box inference provider.
 ///
-/// Workers whose `[provider.NAME]` names the address ask for scores (docs/guides/models.md). Only this machine is answered, in
-/// clear: for others, put a web server with TLS and a key before it.
+/// Runs until it receives SIGTERM or SIGINT. Workers that list this address under `[provider.NAME]` request
+/// class scores from it (see docs/guides/models.md). The provider only listens on loopback, without
+/// encryption. To serve other machines, put it behind a reverse proxy with TLS and an API key.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The model, as `run export`, demo or simulation wrote it
+    /// Model file from `run export`, `demo` or `simulate`
     #[arg(value_name = "MODEL")]
     model: PathBuf,
-    /// The run file that it was trained by, where the model's file does not say which network it is
+    /// Run file that the model was trained with, if the model file does not specify its network
     #[arg(long, value_name = "FILE")]
     run: Option<PathBuf>,
-    /// Address of this machine to listen on; port 0 takes any free port
+    /// Loopback address to listen on; port 0 selects a free port
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7090")]
     listen: SocketAddr,
-    /// Address of this machine to answer on over gRPC as well (`starling.v1.Provider`)
+    /// Loopback address on which to also serve gRPC (`starling.v1.Provider`)
     #[arg(long, value_name = "ADDR")]
     grpc: Option<SocketAddr>,
-    /// Writes the address that is listened on to this file, once it is; that of --grpc on a second line
+    /// Writes the bound address to this file once listening, with the --grpc address on a second line
     #[arg(long, value_name = "FILE")]
     address_file: Option<PathBuf>,
     #[command(flatten)]
@@ -63,7 +64,7 @@ pub(crate) struct Args {
     life: LifeArgs,
 }
 
-/// A model and the name of its version.
+/// The served model and its version string.
 struct Served {
     model: Frozen,
     version: String,
@@ -117,12 +118,12 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     })
 }
 
-/// Listens on an address that only this machine reaches, which a flag has named.
+/// Binds a loopback address. `flag` names its flag for error messages.
 async fn listen(flag: &str, address: SocketAddr) -> Result<(TcpListener, SocketAddr), Failure> {
     if !address.ip().is_loopback() {
         return Err(Failure::usage(format!(
-            "{flag}: {address} can be reached from other machines, and what is asked would travel in clear; use 127.0.0.1, \
-             and a web server with TLS before it"
+            "{flag}: {address} can be reached from other machines, and queries would be sent unencrypted; \
+             use 127.0.0.1 behind a reverse proxy with TLS"
         )));
     }
     let cannot = |error: io::Error| {
@@ -152,7 +153,7 @@ fn refusal(status: StatusCode, why: &str) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], json!({"error": why}).to_string()).into_response()
 }
 
-/// Answer to a question in JSON.
+/// Handles a JSON scoring request.
 fn answer(served: &Served, body: &Bytes) -> Result<Value, String> {
     let ask: Ask = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     let scores = scores(served, &ask)?;
@@ -160,7 +161,7 @@ fn answer(served: &Served, body: &Bytes) -> Result<Value, String> {
     Ok(json!({"scores": rows, "version": served.version, "billed": ask.shape[0]}))
 }
 
-/// Scores of a question, row-major.
+/// Returns the scores for a request in row-major order.
 fn scores(served: &Served, ask: &Ask) -> Result<Vec<f32>, String> {
     let Ask { shape: [size, channels, height, width], ref inputs, classes } = *ask;
     let scalars = [channels, height, width].iter().try_fold(size, |all, side| all.checked_mul(*side));

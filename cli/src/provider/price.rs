@@ -1,10 +1,10 @@
-//! Price of a run of a model that only answers, and who learns what: said before it begins.
+//! Reports a black-box run's query cost and what its provider sees, before the run starts.
 
 use crate::output;
 use page::table::count;
 use proto::spec::{Queries, RunSpec};
 
-/// Says what a run asks its provider, if it has one.
+/// Prints the cost and privacy note if the run uses a provider.
 pub(crate) fn note_of_run(spec: &RunSpec) {
     if let Some(text) = text(spec) {
         output::note(text);

@@ -1,4 +1,4 @@
-//! One more digest in a worker's file, whose other lines and comments stay as they are.
+//! Adds an algorithm's digest to a worker's configuration file, preserving all other lines and comments.
 
 use ::worker::rules::{Answer, OwnRules};
 use proto::digest::Digest;
@@ -11,7 +11,7 @@ use std::{
 };
 use toml::Spanned;
 
-/// The part of a worker's file that is changed.
+/// The sections of a worker's configuration that matter for this edit.
 #[derive(Deserialize)]
 struct File {
     rules: Option<Section>,
@@ -23,7 +23,7 @@ struct Section {
     own: Option<Spanned<OwnRules>>,
 }
 
-/// The text with the digest allowed; `None`: it is already.
+/// Returns the configuration text with `digest` allowed, or `None` if it is already allowed.
 pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String> {
     let file: File = toml::from_str(text).map_err(|error| error.to_string())?;
     let Some(section) = file.rules else {
@@ -32,7 +32,8 @@ pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String
     };
     let own = section.own.ok_or("`[rules]` is there without `own`; add `own = []` to it")?;
     let mut listed = match own.get_ref() {
-        // A worker that masks its updates runs listed algorithms alone, and the list would end all others.
+        // With secure aggregation, a worker only runs listed algorithms. Replacing "allowed" with a list
+        // would block all others in its remaining runs.
         OwnRules::Any(Answer::Allowed) if file.secure.is_some() => {
             return Err(format!(
                 "`own = \"allowed\"` does not hold in runs with [secure]; write `own = [\"{digest}\"]`"
@@ -49,7 +50,8 @@ pub(super) fn allow(text: &str, digest: Digest) -> Result<Option<String>, String
     Ok(Some(format!("{}[{}]{}", &text[..span.start], listed.join(", "), &text[span.end..])))
 }
 
-/// Replaces a worker's file for those alone who could read it before: a token or a secret may stand in it.
+/// Replaces a worker's configuration, preserving its mode and owner, because it may contain a token or
+/// secret.
 pub(super) fn replace(config: &Path, text: &str) -> io::Result<()> {
     let owner = |facts: &fs::Metadata| (facts.uid(), facts.gid());
     let before = fs::metadata(config)?;
@@ -57,7 +59,7 @@ pub(super) fn replace(config: &Path, text: &str) -> io::Result<()> {
     if owner(&fs::metadata(config)?) == owner(&before) {
         return Ok(());
     }
-    // Root writes for a worker that runs as somebody else.
+    // Restore the owner when root edits the file of a worker that runs as another user.
     chown(config, Some(before.uid()), Some(before.gid()))
 }
 

@@ -1,7 +1,8 @@
-//! `starling rule list`: the table of algorithms, which `docs/reference/algorithms.md` repeats.
+//! `starling rule list`: prints the table of algorithms, which also appears in
+//! `docs/reference/algorithms.md`.
 //!
-//! No algorithm declares its row. Costs show in one client's round on a model of two weights, and what an algorithm does not
-//! go with shows in the checks of run files.
+//! The table is derived, not declared. Costs are measured by running one client round on a model with two
+//! weights. Incompatibilities are found by validating run files.
 
 use crate::{exit::Failure, output, table};
 use algorithms::{
@@ -13,57 +14,73 @@ use serde::Serialize;
 use spec::RunSpec;
 use std::{convert::Infallible, sync::Arc};
 
-/// Weights of the model that is tried; a vector of another length is a single number.
+/// Size of the probe model. A vector of any other length counts as scalars.
 const WEIGHTS: usize = 2;
-const HEADING: [&str; 7] =
-    ["kind", "keys and defaults", "down, up", "gradients", "kept", "not with", "paper"];
-const COLUMNS: &str = "`d` is the number of parameters, and down is the most that a worker receives. Gradients are those\n\
-                       of each local step. Kept is client state, which a worker stores between rounds; `!` marks state\n\
-                       whose loss biases the run for good. Another `base` brings its own keys, costs and marks.";
+const HEADING: [&str; 7] = [
+    "kind",
+    "keys and defaults",
+    "download, upload",
+    "gradients",
+    "client state",
+    "incompatible with",
+    "paper",
+];
+const COLUMNS: &str = "`d` is the number of model parameters. Download (at most) and upload are per worker and\n\
+                       round. Gradients are counted per local step. Client state is stored by a worker between\n\
+                       rounds, and losing essential state biases the run permanently. A different `base` algorithm\n\
+                       brings its own keys, costs and incompatibilities.";
 
-/// Part of a run that some algorithms do not go with.
+/// A run feature that some algorithms do not support.
 struct Feature {
-    mark: char,
-    /// Name in JSON.
+    /// The feature's name in the table.
+    label: &'static str,
+    /// The feature's name in JSON output.
     name: &'static str,
     meaning: &'static str,
-    /// Lines of a run file that ask for it, below `[local]`.
+    /// Run file lines that enable the feature, appended after `[local]`.
     lines: &'static str,
-    /// Mark of the feature whose refusal includes this one.
-    within: Option<char>,
+    /// The JSON name of a broader feature whose incompatibility implies this one.
+    within: Option<&'static str>,
 }
 
-/// Feature that workers ask for, and no run file.
+/// The one feature that workers choose, rather than the run file.
 const OWN_LOOP: &str = "own_loop";
 
 #[rustfmt::skip]
 const FEATURES: [Feature; 13] = [
-    Feature { mark: 'A', name: "fedbuff", meaning: "`[async]`", within: None, lines: "[async]\nkind='fedbuff'" },
-    Feature { mark: 'a', name: "fedasync", meaning: "`[async]` of kind `fedasync`", within: Some('A'), lines: "[async]\nkind='fedasync'" },
-    Feature { mark: 'R', name: "robust", meaning: "a robust `[combiner]`, such as `median`", within: None, lines: "[combiner]\nkind='median'" },
-    Feature { mark: 'P', name: "central_noise", meaning: "`[privacy]` with noise on whole updates", within: None,
+    Feature { label: "async", name: "fedbuff", meaning: "any `[async]` section", within: None,
+        lines: "[async]\nkind='fedbuff'" },
+    Feature { label: "FedAsync", name: "fedasync", meaning: "`[async]` of kind `fedasync`", within: Some("fedbuff"),
+        lines: "[async]\nkind='fedasync'" },
+    Feature { label: "robust aggregation", name: "robust", meaning: "a robust `[combiner]`, such as `median`", within: None,
+        lines: "[combiner]\nkind='median'" },
+    Feature { label: "update-level DP", name: "central_noise", meaning: "`[privacy]` with noise on whole updates", within: None,
         lines: "[cohort]\npopulation=9\n[privacy]\nunit='client'\nadjacency='zero_out'\nmechanism='central_gaussian'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='everyone'}" },
-    Feature { mark: 'N', name: "local_noise", meaning: "`[privacy]` with `local_gaussian`", within: Some('P'),
+    Feature { label: "local DP", name: "local_noise", meaning: "`[privacy]` with `local_gaussian`", within: Some("central_noise"),
         lines: "[privacy]\nunit='client'\nadjacency='replace_one'\nmechanism='local_gaussian'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='everyone'}" },
-    Feature { mark: 'D', name: "dp_sgd", meaning: "`[privacy]` with `dp_sgd`", within: None,
+    Feature { label: "DP-SGD", name: "dp_sgd", meaning: "`[privacy]` with `dp_sgd`", within: None,
         lines: "[privacy]\nunit='record'\nadjacency='zero_out'\nmechanism='dp_sgd'\n\
                 clip_norm=1.0\nepsilon=2.0\ndelta=1e-5\nsampling={kind='poisson',rate=0.1}" },
-    Feature { mark: 'M', name: "secure", meaning: "`[secure]`", within: None, lines: "[cohort]\nmin_updates=3\n[secure]" },
-    Feature { mark: 'C', name: "compression", meaning: "`[compression]`", within: None, lines: "[compression]\nkind='int8'" },
-    Feature { mark: 'O', name: "momentum", meaning: "any `local.optimizer` but plain SGD", within: None,
+    Feature { label: "secure aggregation", name: "secure", meaning: "`[secure]`", within: None,
+        lines: "[cohort]\nmin_updates=3\n[secure]" },
+    Feature { label: "compression", name: "compression", meaning: "`[compression]`", within: None,
+        lines: "[compression]\nkind='int8'" },
+    Feature { label: "non-SGD optimisers", name: "momentum", meaning: "any `local.optimizer` other than plain SGD", within: None,
         lines: "optimizer={kind='sgd',momentum=0.9}" },
-    Feature { mark: 'o', name: "adam", meaning: "Adam and AdamW, and momentum in private runs", within: Some('O'),
+    Feature { label: "Adam", name: "adam", meaning: "Adam and AdamW, and momentum in private runs", within: Some("momentum"),
         lines: "optimizer={kind='adam'}" },
-    Feature { mark: 'S', name: "personal", meaning: "`[personal]`", within: None, lines: "[personal]\ntensors=['*.bias']" },
-    Feature { mark: 'F', name: "partial_cohorts", meaning: "cohorts of a part of the workers", within: None,
+    Feature { label: "personal layers", name: "personal", meaning: "`[personal]`", within: None,
+        lines: "[personal]\ntensors=['*.bias']" },
+    Feature { label: "partial participation", name: "partial_cohorts", meaning: "cohorts that contain only some of the workers", within: None,
         lines: "[cohort]\nfraction=0.5" },
-    Feature { mark: 'L', name: OWN_LOOP, meaning: "a training loop of your own", within: None, lines: "" },
+    Feature { label: "custom loops", name: OWN_LOOP, meaning: "a user-defined training loop", within: None,
+        lines: "" },
 ];
 
 impl Feature {
-    /// Tells whether a run with this feature and an algorithm is refused.
+    /// Returns true if a run that combines this feature with the algorithm is rejected.
     fn refuses(&self, kind: &str) -> bool {
         let run = "name='r'\nrounds=5\nmodel={kind='linear'}\ndata={name='d'}";
         let text = format!("{run}\nalgorithm={{kind='{kind}'}}\n[local]\nsteps=3\n{}\n", self.lines);
@@ -72,7 +89,7 @@ impl Feature {
     }
 }
 
-/// Vectors of the model's length, and single numbers.
+/// An amount of data, as a number of model-sized vectors plus a number of scalars.
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Volume {
     models: usize,
@@ -97,18 +114,18 @@ impl std::fmt::Display for Volume {
     }
 }
 
-/// Costs of a client's round.
+/// The costs of one round for one client.
 #[derive(Debug, Serialize)]
 struct Costs {
-    /// Most that a worker receives.
+    /// The most that a worker downloads.
     down: Volume,
     up: Volume,
-    /// Gradients of a local step, with that of a personal model.
+    /// Gradient evaluations per local step, including those for a personalised model.
     gradients: u64,
-    /// Marks an algorithm that measures the loss of all examples before the first step.
+    /// Whether the algorithm computes the loss on all examples before the first step.
     start_loss: bool,
     kept: Volume,
-    /// Marks client state that the server counts on.
+    /// Whether the server relies on the client state being kept.
     must_be_kept: bool,
 }
 
@@ -139,14 +156,14 @@ impl Costs {
     }
 }
 
-/// Facts of one algorithm with its default keys.
+/// The properties of one algorithm with its default settings.
 #[derive(Debug, Serialize)]
 struct Row {
     kind: &'static str,
     keys: Params,
     #[serde(flatten)]
     costs: Costs,
-    /// Names of the features that it does not go with.
+    /// The JSON names of the features that the algorithm does not support.
     not_with: Vec<&'static str>,
     citation: &'static str,
 }
@@ -164,7 +181,7 @@ impl Row {
         })
     }
 
-    /// Cells below [`HEADING`]; `quote` stands around what a run file says.
+    /// Returns the row's cells in the order of [`HEADING`]. `quote` surrounds run file syntax.
     fn cells(&self, quote: &str) -> Vec<String> {
         let Costs { down, up, gradients, start_loss, kept, must_be_kept } = self.costs;
         let keys = self.keys.iter().map(|(key, value)| match value {
@@ -175,18 +192,18 @@ impl Row {
             format!("{quote}{}{quote}", self.kind),
             keys.collect::<Vec<_>>().join(", "),
             format!("{down}, {up}"),
-            format!("{gradients}{}", if start_loss { " and a pass for the loss" } else { "" }),
-            format!("{kept}{}", if must_be_kept { " !" } else { "" }),
-            self.marks(),
+            format!("{gradients}{}", if start_loss { " + a loss pass" } else { "" }),
+            format!("{kept}{}", if must_be_kept { " (essential)" } else { "" }),
+            self.incompatibilities(),
             self.citation.to_owned(),
         ]
     }
 
-    fn marks(&self) -> String {
+    fn incompatibilities(&self) -> String {
         let refusing = || FEATURES.iter().filter(|feature| self.not_with.contains(&feature.name));
-        let shown = refusing().filter(|feature| !refusing().any(|wider| feature.within == Some(wider.mark)));
-        let marks: Vec<String> = shown.map(|feature| feature.mark.to_string()).collect();
-        if marks.is_empty() { "–".to_owned() } else { marks.join(" ") }
+        let shown = refusing().filter(|feature| !refusing().any(|wider| feature.within == Some(wider.name)));
+        let labels: Vec<&str> = shown.map(|feature| feature.label).collect();
+        if labels.is_empty() { "–".to_owned() } else { labels.join(", ") }
     }
 
     fn markdown(&self) -> String {
@@ -198,8 +215,10 @@ impl Row {
     }
 }
 
-/// Lists the algorithms of runs with a coordinator: keys, traffic, state, and what they do not go with; JSON: an object
-/// a line with kind, keys, down, up, gradients, start_loss, kept, must_be_kept, not_with, citation
+/// Lists the algorithms for federated runs, with their settings, costs and incompatibilities.
+///
+/// JSON fields (one object per algorithm): kind, keys, down, up, gradients, start_loss, kept, must_be_kept,
+/// not_with, citation.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Prints JSON instead of text
@@ -221,16 +240,16 @@ pub(super) fn main(args: &Args) -> Result<(), Failure> {
     } else {
         table::table(&HEADING, &rows.iter().map(|row| row.cells("")).collect::<Vec<_>>())
     };
-    let marks: Vec<String> =
-        FEATURES.iter().map(|feature| format!("* {}: {}", feature.mark, feature.meaning)).collect();
-    output::line(format!("{table}\n\n{COLUMNS}\n\nNot with:\n\n{}", marks.join("\n")))
+    let labels: Vec<String> =
+        FEATURES.iter().map(|feature| format!("* {}: {}", feature.label, feature.meaning)).collect();
+    output::line(format!("{table}\n\n{COLUMNS}\n\nThe incompatible features are:\n\n{}", labels.join("\n")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Keeps a mistake in a feature's lines from passing for a refusal.
+    /// Ensures that a typo in a feature's run file lines is not mistaken for an incompatibility.
     #[test]
     fn fedavg_goes_with_everything() {
         for feature in &FEATURES {
@@ -242,7 +261,7 @@ mod tests {
     fn a_refusal_includes_those_within_it() {
         for rule in RULES {
             for feature in &FEATURES {
-                let mut wider = FEATURES.iter().filter(|wider| feature.within == Some(wider.mark));
+                let mut wider = FEATURES.iter().filter(|wider| feature.within == Some(wider.name));
                 let holds = !wider.any(|wider| wider.refuses(rule.name)) || feature.refuses(rule.name);
                 assert!(holds, "{} and {}", rule.name, feature.name);
             }

@@ -1,4 +1,5 @@
-//! `starling rule …`: the algorithms of the program, those that people write in Python, and who may run them.
+//! `starling rule`: lists the built-in algorithms, and inspects, tests and allows custom algorithms written
+//! in Python.
 
 mod allow;
 mod list;
@@ -17,7 +18,7 @@ use proto::{digest::Digest, spec::RunSpec};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Lists algorithms; shows, checks and allows those that people write in Python.
+/// Lists built-in algorithms, and shows, checks or allows custom ones.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -27,43 +28,50 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 enum What {
     List(list::Args),
-    /// Prints an algorithm's formulas, and the digest by which owners of workers allow it; JSON: an object with digest
-    /// and program
+    /// Shows a custom algorithm's formulas and the digest that site owners use to allow it.
+    ///
+    /// JSON fields: digest, program.
     Show {
-        /// The class, as FILE.py:CLASS, or a run file that names it or has its formulas
+        /// The algorithm as FILE.py:CLASS, or a run file that names it or contains its formulas
         #[arg(value_name = "RULE", required_unless_present = "run")]
         rule: Option<String>,
-        /// A run whose algorithm is shown instead
+        /// Shows the algorithm of this submitted run instead
         #[arg(long, value_name = "RUN", conflicts_with = "rule")]
         run: Option<String>,
         #[command(flatten)]
         remote: Remote,
     },
-    /// Runs an algorithm for 60 rounds on a small problem with four clients, and says what is wrong with it; JSON: an
-    /// object with start, end, fedavg (distances to the optimum), findings
+    /// Tests a custom algorithm for 60 rounds on a small problem with four clients.
+    ///
+    /// JSON fields: start, end and fedavg (distances to the optimum), findings.
     Check {
-        /// The class, as FILE.py:CLASS
+        /// The algorithm, as FILE.py:CLASS
         rule: String,
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
     },
-    /// Prints an algorithm as a Rust file for `crates/algorithms/src/rules`
+    /// Translates a custom algorithm into a Rust file for `crates/algorithms/src/rules`.
     Rust {
-        /// The class, as FILE.py:CLASS
+        /// The algorithm, as FILE.py:CLASS
         rule: String,
     },
-    /// Lets a worker run an algorithm of others, from its next start
+    /// Allows a worker to run a custom algorithm from its next start.
+    ///
+    /// JSON fields: config, digest, changed (false if the algorithm was already allowed).
     Allow {
-        /// Digest that `starling rule show` prints
+        /// Digest printed by `starling rule show`
         digest: Digest,
-        /// The worker's file (TOML); `[rules] own` is changed in it
+        /// Worker configuration file (TOML), in which `rules.own` is updated
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
+        /// Prints JSON instead of text
+        #[arg(long)]
+        json: bool,
     },
 }
 
-/// Does what was asked about algorithms.
+/// Runs the selected `starling rule` subcommand.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     match args.what {
         What::List(args) => list::main(&args),
@@ -82,30 +90,37 @@ pub(crate) fn main(args: Args) -> Result<(), Failure> {
             if json { output::line(json!(report)) } else { output::line(report) }
         }
         What::Rust { rule } => output::line(rust::write(&read(&rule)?).map_err(Failure::usage)?.trim_end()),
-        What::Allow { digest, config } => {
+        What::Allow { digest, config, json } => {
+            let print = |changed: bool, text: String| {
+                if json {
+                    output::line(json!({ "config": config, "digest": digest, "changed": changed }))
+                } else {
+                    output::line(text)
+                }
+            };
             let text = output::read_text(&config)?;
             let wrong = |error: String| Failure::usage(format!("{}: {error}", config.display()));
             let Some(changed) = allow::allow(&text, digest).map_err(wrong)? else {
-                return output::line(format!("{} allows it already", config.display()));
+                return print(false, format!("{} allows it already", config.display()));
             };
             allow::replace(&config, &changed).map_err(|error| {
                 Failure::new(Code::Create, format!("cannot write {}: {error}", config.display()))
             })?;
-            output::line(format!("{} allows {digest}; start the worker again", config.display()))
+            print(true, format!("{} allows {digest}; start the worker again", config.display()))
         }
     }
 }
 
-/// An algorithm that somebody has written.
+/// A user-defined algorithm.
 enum Written {
-    /// Algorithm of runs with a coordinator.
+    /// An algorithm for federated runs.
     Rule(Box<Program>),
-    /// Algorithm of peers.
+    /// An algorithm for decentralised runs.
     Peers(PeerProgram),
 }
 
 impl Written {
-    /// The algorithm of a class or of a run file.
+    /// Loads the algorithm from a Python class or a run file.
     fn read(rule: &str) -> Result<Self, Failure> {
         let wrong = |error: String| Failure::usage(format!("{rule}: {error}"));
         if Path::new(rule).extension().is_some_and(|ending| ending == "toml") {
@@ -113,7 +128,7 @@ impl Written {
             let program = spec.algorithm.program().map(Box::new).map(Self::Rule);
             let program = program.or_else(|| spec.algorithm.peer_program().map(Self::Peers));
             let kind = &spec.algorithm.kind;
-            return program.ok_or_else(|| wrong(format!("it trains by `{kind}`, which everybody has")));
+            return program.ok_or_else(|| wrong(format!("it uses `{kind}`, which is a built-in algorithm")));
         }
         let value = OwnRules::default().program(rule)?;
         if own::is_for_peers(&value) {
@@ -134,13 +149,13 @@ impl Written {
     }
 }
 
-/// The formulas of a class for runs with a coordinator.
+/// Loads the formulas of a Python class that defines a federated algorithm.
 pub(crate) fn read(rule: &str) -> Result<Program, Failure> {
     let value = OwnRules::default().program(rule)?;
     let wrong = |error: String| Failure::usage(format!("{rule}: {error}"));
     let program = Program::read(&value).map_err(|error| wrong(error.to_string()))?;
     if program.is_beside() {
-        return Err(wrong("its server step is no formula; `starling simulate` tries it".into()));
+        return Err(wrong("its server step is no formula; test it with `starling simulate`".into()));
     }
     Ok(program)
 }

@@ -1,5 +1,5 @@
-//! `starling run forget`: trains a run again without one of its workers. What will happen, and what it cannot undo, is
-//! said before anything does.
+//! `starling run forget`: unlearns a worker by retraining the run without it. The command first shows the
+//! plan, including what retraining cannot undo.
 
 use super::watch;
 use crate::{
@@ -12,42 +12,42 @@ use proto::v1::{ForgetWorkerRequest, Retraining};
 use serde_json::{Value, json};
 use std::io::{BufRead, IsTerminal, Write};
 
-/// Workers that a sentence names.
+/// Maximum number of workers listed by name.
 const NAMED: usize = 20;
 
-/// Arguments of the command.
+/// Arguments of `starling run forget`.
 #[derive(Debug, clap::Args)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command")]
 pub(super) struct Args {
-    /// The run's id, or its name when only one run has it
+    /// Run ID, or the run's name if it is unique
     #[arg(value_name = "ID")]
     run: String,
-    /// The worker whose updates are to leave the model; it need not be connected
+    /// Worker whose updates are removed from the model; it does not have to be connected
     #[arg(long, value_name = "NAME")]
     worker: String,
-    /// Begins without asking
+    /// Skips the confirmation prompt
     #[arg(long)]
     yes: bool,
-    /// Only says what would happen
+    /// Shows the plan without changing anything
     #[arg(long, conflicts_with_all = ["yes", "watch"])]
     dry_run: bool,
-    /// Keeps the models of the old run; with both, the worker's data can be worked out from their difference
+    /// Keeps the old run's models; their difference from the new ones can reveal the worker's data
     #[arg(long)]
     keep: bool,
-    /// Stays and shows the new run until it ends
+    /// Follows the new run until it ends
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
     remote: Remote,
 }
 
-/// Tells what will happen, asks, and does it.
+/// Shows the plan, asks for confirmation and starts retraining.
 pub(super) async fn forget(args: &Args) -> Result<(), Failure> {
     let remote = &args.remote;
     let asks = !args.yes && !args.dry_run;
     if asks && (remote.json || !std::io::stdin().is_terminal()) {
         return Err(Failure::usage(
-            "nobody can be asked here whether to go on; give --yes, or --dry-run to see what would happen",
+            "cannot ask for confirmation here; give --yes, or --dry-run to see what would happen",
         ));
     }
     let mut operator = Operator::connect(&remote.target).await?;
@@ -80,10 +80,10 @@ pub(super) async fn forget(args: &Args) -> Result<(), Failure> {
     if args.watch { watch::watch(&new, 0, remote).await } else { Ok(()) }
 }
 
-/// Asks whether to go on; no answer is a no.
+/// Asks for confirmation. The default is no.
 fn confirmed() -> Result<bool, Failure> {
     let mut out = std::io::stderr();
-    write!(out, "Go on? [y/N] ").and_then(|()| out.flush()).map_err(Failure::internal)?;
+    write!(out, "Continue? [y/N] ").and_then(|()| out.flush()).map_err(Failure::internal)?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer).map_err(Failure::internal)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
@@ -108,7 +108,7 @@ fn as_json(told: &Retraining) -> Value {
     })
 }
 
-/// Names of workers in a sentence.
+/// Joins worker names into a list, truncating long lists.
 fn named(workers: &[String]) -> String {
     let names = workers.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
     match workers.len().saturating_sub(NAMED) {
@@ -122,7 +122,8 @@ fn as_text(told: &Retraining, keep: bool) -> String {
     let mut lines = Vec::new();
     if let Some(promised) = told.promised_epsilon {
         lines.push(format!(
-            "{run} promises ε = {promised:.2} for each client: its model says hardly more about {worker} than if it had \
+            "{run} guarantees ε = {promised:.2} for each client: its model reveals little more about \
+             {worker} than if it had \
              not taken part."
         ));
     }
@@ -144,8 +145,8 @@ fn as_text(told: &Retraining, keep: bool) -> String {
     }
     if !told.absent.is_empty() {
         lines.push(format!(
-            "Not connected: {}. Let them connect first, or the new model is another one than if {worker} had never been \
-             there.",
+            "Not connected: {}. Let them connect first, or the new model will differ from one trained \
+             without {worker} from the start.",
             named(&told.absent)
         ));
     }
@@ -211,7 +212,7 @@ mod tests {
             ..told()
         };
         let text = as_text(&private, true);
-        for want in ["promises ε = 2.00", "80 of 80 rounds", "from the start", "adds ε = 1.70", "are kept"]
+        for want in ["guarantees ε = 2.00", "80 of 80 rounds", "from the start", "adds ε = 1.70", "are kept"]
         {
             assert!(text.contains(want), "{want}: {text}");
         }

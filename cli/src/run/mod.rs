@@ -1,4 +1,4 @@
-//! `starling run …`: submitting, watching and controlling runs, and taking their results away.
+//! `starling run`: submits, watches and controls runs, and exports their results.
 
 pub(crate) mod export;
 mod follow;
@@ -37,7 +37,7 @@ pub(crate) struct Args {
 /// Common arguments of commands about one run.
 #[derive(Debug, clap::Args)]
 struct One {
-    /// The run's id, or its name when only one run has it
+    /// Run ID, or the run's name if it is unique
     #[arg(value_name = "ID")]
     run: String,
     #[command(flatten)]
@@ -47,28 +47,29 @@ struct One {
 /// Common arguments of commands that write a file.
 #[derive(Debug, clap::Args)]
 struct Output {
-    /// The file to write
+    /// Output file
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
-    /// Replaces the file if it exists
+    /// Overwrites the output file if it exists
     #[arg(long)]
     force: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Checks a run file and hands it to the coordinator; JSON: the run as in `list`, then, with --watch,
-    /// its events as in `watch`
+    /// Validates a run file and submits it to the coordinator.
+    ///
+    /// JSON fields: the same as `run list`. With --watch, events follow as in `run watch`.
     Submit {
-        /// The run file (TOML); deploy/samples/run.toml explains every key
+        /// Run file (TOML); see deploy/samples/run.toml
         file: PathBuf,
-        /// Stays and shows the run until it ends
+        /// Follows the run until it ends
         #[arg(long)]
         watch: bool,
-        /// Begins with these weights (safetensors), as `starling.torch.save` or `run export` writes them
+        /// Initial weights (safetensors), as written by `starling.torch.save` or `run export`
         #[arg(long, value_name = "FILE")]
         weights: Option<PathBuf>,
-        /// Begins with the newest model of another run
+        /// Starts from the latest model of another run
         #[arg(long, value_name = "RUN", conflicts_with = "weights")]
         from: Option<String>,
         /// Signs the run file with this key from `run key create`, for sites that list their submitters
@@ -77,77 +78,100 @@ enum What {
         #[command(flatten)]
         remote: Remote,
     },
-    /// Signs a run that exists already: an unsigned one, a retrained one, or a finished one before `extend`; JSON: the
-    /// run as in `list`
+    /// Signs an existing run.
+    ///
+    /// Use this for an unsigned run, a retrained run, or a finished run before `run extend`.
+    ///
+    /// JSON fields: the same as `run list`.
     Sign {
         #[command(flatten)]
         one: One,
         /// Your own copy of the run file; before `extend`, with the new total in `rounds`
         file: PathBuf,
-        /// The key from `run key create`
+        /// Signing key from `run key create`
         #[arg(long, value_name = "FILE", env = signing::KEY_VARIABLE)]
         signing_key: PathBuf,
     },
     /// Creates or shows a key that signs run files
     #[command(subcommand)]
     Key(signing::KeyCommand),
-    /// All runs; JSON: one object a line, with id, name, state, committed, rounds, algorithm, model, data,
-    /// reason, model_digest, best
+    /// Lists all runs.
+    ///
+    /// JSON fields (one object per run): id, name, state, committed, rounds, algorithm, model, data, reason,
+    /// model_digest, best.
     List {
         #[command(flatten)]
         remote: Remote,
     },
-    /// Everything about a run; JSON: an object as in `list`, and spec, metrics, cohort, rejections, approvals
+    /// Shows the details of a run.
+    ///
+    /// JSON fields: those of `run list`, plus spec, metrics, cohort, rejections, approvals.
     Show(One),
-    /// Shows a run's events from the first on, until it ends; JSON: one event a line, with sequence,
-    /// time_ms, event and the event's own keys
+    /// Streams a run's events from the beginning until the run ends.
+    ///
+    /// JSON fields (one object per event): sequence, time_ms, event, and the fields of that event.
     Watch {
         #[command(flatten)]
         one: One,
-        /// Starts at this event
+        /// Sequence number of the first event to show
         #[arg(long, value_name = "SEQUENCE", default_value_t = 0)]
         from: u64,
     },
-    /// Holds a run after the present state is safe; JSON: the run as in `list`
+    /// Pauses a run once its current state is saved.
+    ///
+    /// JSON fields: the same as `run list`.
     Pause(One),
-    /// Lets a paused run go on, or a failed one after its last round; JSON: the run as in `list`
+    /// Resumes a paused run, or a failed run from its last committed round.
+    ///
+    /// JSON fields: the same as `run list`.
     Resume {
         #[command(flatten)]
         one: One,
-        /// Lets all workers begin with an empty client state, where one has lost its own or a backup was restored
+        /// Resets all workers' client state; use this after a worker has lost its state or a backup was
+        /// restored
         #[arg(long)]
         reset_client_state: bool,
     },
-    /// Ends a run for good; JSON: the run as in `list`
+    /// Cancels a run permanently.
+    ///
+    /// JSON fields: the same as `run list`.
     Cancel(One),
-    /// Gives a finished run more rounds; it goes on with its model and all state; JSON: the run as in `list`
+    /// Adds rounds to a finished run, which continues with its model and state.
+    ///
+    /// JSON fields: the same as `run list`.
     Extend {
         #[command(flatten)]
         one: One,
-        /// Number of further rounds
+        /// Number of additional rounds
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         rounds: u64,
     },
-    /// Trains a run again without one of its workers, from the newest kept state that is older than the first round
-    /// that counted it; JSON: an object with run, worker, first_counted, last_counted, from_round, rounds, others,
-    /// workers, absent, deleted, remains, promised_epsilon, epsilon, replacement (as in `list`), then, with --watch,
-    /// events as in `watch`
+    /// Unlearns a worker by retraining the run without it.
+    ///
+    /// Retraining starts from the latest checkpoint before the worker's first accepted update.
+    ///
+    /// JSON fields: run, worker, first_counted, last_counted, from_round, rounds, others, workers, absent,
+    /// deleted, remains, promised_epsilon, epsilon, replacement (as in `run list`). With --watch, events
+    /// follow as in `run watch`.
     Forget(forget::Args),
-    /// Writes the newest committed model as safetensors, with PyTorch's names; JSON: an object with run,
-    /// round, digest, parameters, average, best, file
+    /// Exports the latest committed model as safetensors, with PyTorch tensor names.
+    ///
+    /// JSON fields: run, round, digest, parameters, average, best, file.
     Export {
         #[command(flatten)]
         one: One,
-        /// An average of the model that the run keeps ([average] in its file) instead: ema or swa
+        /// Exports a weight average instead: ema or swa (requires [average] in the run file)
         #[arg(long, value_name = "NAME")]
         average: Option<String>,
-        /// The model of the best round instead (`best` under [evaluation] in its file)
+        /// Exports the best round's model instead (requires `evaluation.best` in the run file)
         #[arg(long, conflicts_with = "average")]
         best: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// Draws accuracy and loss over the rounds as SVG; JSON: an object with run, rounds, file
+    /// Plots accuracy and loss by round as SVG.
+    ///
+    /// JSON fields: run, rounds, file.
     Plot {
         #[command(flatten)]
         one: One,
@@ -156,7 +180,7 @@ enum What {
     },
 }
 
-/// Does what was asked about runs.
+/// Runs the selected `starling run` subcommand.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     life::runtime()?.block_on(answer(args.what))
 }
@@ -194,9 +218,9 @@ async fn answer(what: What) -> Result<(), Failure> {
     }
 }
 
-/// Weights that a submitted run begins with.
+/// The source of a submitted run's initial weights.
 enum Begins {
-    /// Weights that the run file gives.
+    /// The initialisation that the run file specifies.
     Alone,
     /// The weights in a file.
     File(PathBuf),
@@ -204,7 +228,7 @@ enum Begins {
     Run(String),
 }
 
-/// Hands a run file to the coordinator; gives the run's id.
+/// Submits a run file to the coordinator and returns the run's ID.
 async fn submit(file: &Path, begins: Begins, key: Option<&Path>, remote: &Remote) -> Result<String, Failure> {
     let (mut text, mut spec) = read_spec(file)?;
     let key = key.map(signing::load_key).transpose()?;
@@ -217,7 +241,8 @@ async fn submit(file: &Path, begins: Begins, key: Option<&Path>, remote: &Remote
         Begins::File(file) => {
             let weights::Given { model, schema } = weights::read(&file)?;
             if spec.data.schema.is_none() && spec.external().is_none() && schema.is_some() {
-                // The inputs of these weights mean what they meant when they were trained.
+                // Keep the schema that these weights were trained with, so that their inputs keep their
+                // meaning.
                 spec.data.schema = schema;
                 text = toml::to_string(&spec).map_err(Failure::internal)?;
             }
@@ -269,12 +294,17 @@ async fn extend(one: &One, rounds: u64) -> Result<(), Failure> {
     if one.remote.json {
         return output::line(describe::run_json(&run));
     }
-    output::line(format!("{}: {rounds} more rounds, {} in all", run.id, run.rounds))?;
+    output::line(format!(
+        "{}: {}, {} in all",
+        run.id,
+        crate::table::things(rounds as usize, "more round"),
+        run.rounds
+    ))?;
     let spec = RunSpec::from_json(&operator.show(&run.id).await?.spec).map_err(Failure::internal)?;
     rate_note(&spec, rounds).map_or(Ok(()), output::line)
 }
 
-/// Says so where the learning rate depends on the number of rounds.
+/// Returns a note if extending the run changes its learning rate schedule.
 fn rate_note(spec: &RunSpec, more: u64) -> Option<String> {
     let next = spec.rounds.saturating_sub(more);
     let before = RunSpec { rounds: next, ..spec.clone() };

@@ -1,5 +1,5 @@
-//! Bringing a model's first weights to a coordinator before the run file that begins with them. A broken transfer goes
-//! on where it stopped.
+//! Uploads initial weights to a coordinator before the run that uses them is submitted. An interrupted upload
+//! resumes where it stopped.
 
 use super::export::{PAUSE, TRIES};
 use crate::{
@@ -22,10 +22,10 @@ use std::{io::IsTerminal, time::Duration};
 use tokio::{sync::oneshot, time::timeout};
 use tonic::Streaming;
 
-/// How often the progress is looked at.
+/// Interval between progress checks.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Sends a model; gives the digest by which a submission names it.
+/// Uploads a model and returns the digest by which a submission refers to it.
 pub(super) async fn offer(
     operator: &mut Operator,
     model: FirstModel,
@@ -39,7 +39,7 @@ pub(super) async fn offer(
     while let Err(failure) = attempt(operator, &header, &vectors, &bar).await {
         fruitless = if bar.position() > sent { 0 } else { fruitless + 1 };
         sent = bar.position();
-        // The first byte tells a wrong address from an interruption.
+        // Only retry once data has been sent. Before that, the address is probably wrong.
         if failure.code != Code::Unavailable || sent == 0 || fruitless == TRIES {
             return Err(failure);
         }
@@ -57,7 +57,7 @@ fn bar(bytes: u64, show: bool) -> ProgressBar {
     bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-/// One try: all that is missing.
+/// Makes one attempt to upload the remaining data.
 async fn attempt(
     operator: &mut Operator,
     header: &UploadHeader,
@@ -86,7 +86,7 @@ async fn attempt(
         match reply(operator, &mut replies, bar).await?.body {
             Some(Reply::Ready(ready)) => {
                 if let Some(start) = start.take() {
-                    // A closed connection is told by the next reply.
+                    // If the connection has closed, the next reply reports it.
                     let _ = start.send(ready.offset);
                 }
             }
@@ -100,7 +100,7 @@ async fn attempt(
     }
 }
 
-/// The next reply, for as long as bytes are moving.
+/// Waits for the next reply, and fails if the upload stalls.
 async fn reply(
     operator: &Operator,
     replies: &mut Streaming<UploadReply>,
@@ -111,7 +111,7 @@ async fn reply(
     while still < STALL {
         if let Ok(reply) = timeout(LOOK, replies.message()).await {
             let closed =
-                || Failure::new(Code::Unavailable, "the connection closed before the weights were there");
+                || Failure::new(Code::Unavailable, "the connection closed before the weights were uploaded");
             return reply.map_err(|status| operator.failure(&status))?.ok_or_else(closed);
         }
         still = if bar.position() == seen { still + LOOK } else { Duration::ZERO };

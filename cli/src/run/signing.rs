@@ -26,22 +26,27 @@ use tonic::{Request, Status};
 
 /// Environment variable with the path of the signing key.
 pub(super) const KEY_VARIABLE: &str = "STARLING_SIGNING_KEY";
-/// Time for a submission: a coordinator may have to write large initial weights first.
+/// Timeout for a submission. The coordinator may have to write large initial weights first.
 const SUBMISSION: Duration = Duration::from_mins(10);
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum KeyCommand {
-    /// Creates a signing key and prints its public key, which site owners list under `policy.submitters`; JSON: an
-    /// object with key, file
+    /// Creates a signing key and prints its public key.
+    ///
+    /// Site owners list the public key under `policy.submitters`.
+    ///
+    /// JSON fields: key, file.
     Create {
-        /// The file to write; it is a secret
+        /// File to write the secret key to
         #[arg(long, value_name = "FILE")]
         to: PathBuf,
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
     },
-    /// Prints the public key of a signing key; JSON: as in `create`
+    /// Prints the public key of a signing key.
+    ///
+    /// JSON fields: key, file.
     Show {
         /// The signing key
         #[arg(env = KEY_VARIABLE)]
@@ -140,7 +145,7 @@ fn failure(operator: &Operator, status: &Status) -> Failure {
     )
 }
 
-/// The keys in which a run differs from a run file, apart from what a coordinator fills in.
+/// Lists the keys in which a run differs from a run file, ignoring values that the coordinator fills in.
 fn differences(run_file: &RunSpec, run: &RunSpec) -> Vec<String> {
     let fields = |spec: RunSpec| serde_json::from_str::<Value>(&spec.to_json()).unwrap_or_default();
     let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! `starling run watch`: a run's events as they happen, with an exit code that tells how it ended.
+//! `starling run watch`: streams a run's events. The exit code reports how the run ended.
 
 use super::follow::{RunNotice, follow, verdict};
 use crate::{
@@ -8,10 +8,10 @@ use crate::{
     progress::Board,
 };
 
-/// Shows a run until it ends, or until Ctrl-C, which leaves the run alone.
+/// Follows a run until it ends. Ctrl-C stops watching without affecting the run.
 pub(super) async fn watch(run: &str, from: u64, remote: &Remote) -> Result<(), Failure> {
     let summary = Operator::connect(&remote.target).await?.show(run).await?.summary.unwrap_or_default();
-    // A name may be given to a second run while this one is watched; the id stays.
+    // Follow the ID, because a second run may take the same name in the meantime.
     let id = if summary.id.is_empty() { run.to_owned() } else { summary.id };
     let mut board = Board::new(summary.rounds, 0, !remote.json);
     let show = |seen: RunNotice<'_>| match seen {
@@ -30,7 +30,7 @@ pub(super) async fn watch(run: &str, from: u64, remote: &Remote) -> Result<(), F
         biased;
         ended = follow(&remote.target, &id, from, show) => ended,
         _ = tokio::signal::ctrl_c() => {
-            let text = format!("no longer watching; run {id} goes on (`starling run watch {id}`)");
+            let text = format!("no longer watching; run {id} continues (`starling run watch {id}`)");
             Err(Failure::new(Code::Interrupted, text))
         }
     };

@@ -1,5 +1,5 @@
-//! Reading what a run begins with from a safetensors file: `starling.torch.save` and `run export` say in its metadata
-//! what of it is trained; in a file of anybody else's every tensor of `F32` is.
+//! Reads initial weights from a safetensors file. Files from `starling.torch.save` and `run export` record in
+//! their metadata which tensors are trained. In other files, every `F32` tensor is trained.
 
 use crate::exit::{Code, Failure};
 use proto::{
@@ -14,13 +14,13 @@ use std::{
     path::Path,
 };
 
-/// The format's own limit.
+/// The safetensors format's limit on the header size, in bytes.
 const HEADER_MAX: u64 = 100_000_000;
 
-/// Files from this size on are looked at before they are read, bytes.
+/// Size in bytes above which a file's header is validated before the file is read.
 const LARGE: u64 = 64 << 20;
 
-/// Place of a tensor in the file.
+/// A tensor's type, shape and position in the file.
 #[derive(Debug, Clone, Deserialize)]
 struct Entry {
     dtype: String,
@@ -28,24 +28,24 @@ struct Entry {
     data_offsets: (u64, u64),
 }
 
-/// Tensors in their order in the file, and what is told of them.
+/// A parsed header: the tensors in file order and the metadata.
 struct Content {
     entries: Vec<(String, Entry)>,
     metadata: BTreeMap<String, String>,
-    /// Position of the first tensor in the file.
+    /// Byte offset of the first tensor in the file.
     data: u64,
 }
 
-/// First weights of a run, with the schema of their data.
+/// A run's initial weights, with the schema of their training data.
 #[derive(Debug)]
 pub(crate) struct Given {
     /// The weights.
     pub(crate) model: FirstModel,
-    /// Meaning of the model's inputs, if the file tells it.
+    /// The schema of the model's inputs, if the file contains one.
     pub(crate) schema: Option<Schema>,
 }
 
-/// Reads a model's first weights.
+/// Reads a model's initial weights.
 pub(crate) fn read(path: &Path) -> Result<Given, Failure> {
     let file = File::open(path)
         .map_err(|error| Failure::new(Code::NotFound, format!("cannot read {}: {error}", path.display())))?;
@@ -59,7 +59,7 @@ pub(crate) fn read(path: &Path) -> Result<Given, Failure> {
         .map_err(|why| Failure::new(Code::Data, format!("{}: {why}", path.display())))
 }
 
-/// Reads a saved model whole. A large file that is none is refused before that.
+/// Reads a whole model file into memory. A large file is rejected first if it is not a valid model.
 pub(crate) fn read_whole(path: &Path) -> Result<Vec<u8>, Failure> {
     let shown = path.display();
     let unread = |error: std::io::Error| Failure::new(Code::NotFound, format!("{shown}: {error}"));
@@ -105,13 +105,13 @@ fn content(file: &File) -> Result<Content, String> {
 }
 
 impl Content {
-    /// A list or table in the metadata.
+    /// Parses a JSON list or map from the metadata, or returns an empty one if the key is absent.
     fn told<T: DeserializeOwned + Default>(&self, key: &str) -> Result<T, String> {
         let text = self.metadata.get(key).map(|text| serde_json::from_str(text));
         text.transpose().map(Option::unwrap_or_default).map_err(|error| format!("metadata `{key}`: {error}"))
     }
 
-    /// The bytes of a tensor, into memory of their length.
+    /// Reads a tensor into `bytes`, which must have the tensor's length.
     fn fill(&self, file: &File, entry: &Entry, bytes: &mut [u8]) -> Result<(), String> {
         let (from, to) = entry.data_offsets;
         if to.checked_sub(from) != Some(bytes.len() as u64) {
@@ -160,7 +160,7 @@ fn model(file: &File, content: &Content) -> Result<FirstModel, String> {
     Ok(model)
 }
 
-/// The widest first, so that each is aligned in a file that is written of them.
+/// Reads the constants, widest element type first, so that they stay aligned when exported.
 fn read_constants(
     file: &File,
     content: &Content,

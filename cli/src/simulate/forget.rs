@@ -9,23 +9,23 @@ use experiments::sweep::{
 use serde_json::json;
 use simulation::unlearning::Knowledge;
 
-/// The client that is to leave, and how.
+/// Flags that select the client to unlearn and the method.
 #[derive(Debug, clap::Args)]
 pub(super) struct Asked {
-    /// Experiment: trains with and without this client (worker-1, …, or its name in the data) and says what a model still
-    /// knows of it. JSON: an object with client, method and rows (model, held_out, others, client, membership)
+    /// Runs an unlearning experiment: trains with and without this client (worker-1, …, or its name in the
+    /// data) and measures what each model retains about it
     #[arg(long = "forget", value_name = "CLIENT")]
     pub(super) client: Option<String>,
-    /// How the client is taken out of the model that it has helped to train
+    /// Unlearning method
     #[arg(long, value_enum, default_value_t = Method::Again, requires = "client")]
     method: Method,
-    /// Steps uphill
+    /// Number of gradient ascent steps
     #[arg(long, value_name = "N", default_value_t = 200, requires = "client", value_parser = clap::value_parser!(u32).range(1..))]
     steps: u32,
-    /// Share of the others' inputs that the subspace method spares, below 1
+    /// Fraction of the other clients' input energy that the subspace method preserves; below 1
     #[arg(long, value_name = "SHARE", default_value_t = 0.95, requires = "client", value_parser = energy)]
     energy: f64,
-    /// Rounds of the others alone, after the client has left: the model is judged before and after them
+    /// Additional rounds without the client after unlearning; the model is evaluated before and after them
     #[arg(long, value_name = "ROUNDS", requires = "client", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     more: Option<u64>,
 }
@@ -41,14 +41,15 @@ impl Asked {
     }
 }
 
-/// Way to take a client out of a model.
+/// A method for removing a client's influence from a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Method {
-    /// Trains again without the client
+    /// Retrains without the client
     Again,
-    /// Goes uphill on the client's data
+    /// Runs gradient ascent on the client's data
     Uphill,
-    /// Goes uphill across the directions of the others' inputs (Li et al. 2023); for `linear` and `mlp`
+    /// Runs gradient ascent orthogonally to the other clients' inputs (Li et al. 2023); for `linear` and
+    /// `mlp`
     Subspace,
 }
 
@@ -99,8 +100,8 @@ fn as_text(client: &str, rows: &[Row]) -> String {
     let heading = ["model", "held out", "others' data", own.as_str(), "membership"];
     let mut text = table::table(&heading, &cells.collect::<Vec<_>>());
     text.push_str(
-        "\n\nRight predictions; membership: how often a record of the client has a smaller loss than a held-out one. A \
-         model knows as little of the client as one that never saw it only where its row is that of training again.",
+        "\n\nValues are accuracies. Membership is how often a record of the client has a smaller loss \
+         than a held-out record. A model has unlearned the client only if its row matches that of retraining.",
     );
     text
 }

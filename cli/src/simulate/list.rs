@@ -1,11 +1,11 @@
-//! `starling simulate --list`: every point of a sweep, and how far it is.
+//! `starling simulate --list`: lists the trials of a sweep and their progress.
 
 use super::Args;
 use crate::{exit::Failure, output, table};
 use experiments::sweep::{Sweep, state, trial_folder};
 use serde_json::{Value, json};
 
-/// Prints the points that were chosen.
+/// Prints the selected trials.
 pub(super) fn main(args: &Args, sweep: &Sweep) -> Result<(), Failure> {
     let order = sweep.order();
     let mut rows = Vec::new();

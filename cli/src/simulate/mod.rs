@@ -1,5 +1,5 @@
-//! `starling simulate`: hundreds to a hundred thousand virtual clients in this process, one run or a
-//! sweep, with the machines and the engine that daemons have.
+//! `starling simulate`: runs one simulation or a sweep with up to a hundred thousand virtual clients in this
+//! process. It uses the same state machines and engine as the daemons.
 
 mod forget;
 mod host;
@@ -23,24 +23,31 @@ use experiments::{
 use report::report;
 use std::{path::PathBuf, time::Duration};
 
-/// Trains with virtual clients in this process; sweeps over settings and seeds.
+/// Simulates federated training in one process, or sweeps over settings and seeds.
 ///
-/// FILE is a run file (deploy/samples/run.toml explains its keys) that may also have [simulation] with
-/// `clients` and `seeds`, and [sweep] with a list of values for each key path to be varied, and `settings`, a list
-/// of tables that are laid over the file (with a `label`). Every setting is run with its first seed before any
-/// is run with another. Results are the
-/// same bytes on any number of threads, and those of a real federation with workers called worker-1, worker-2,
-/// …, the same seed, cohort and shares (private runs: but for their noise, which is secret). What was
-/// interrupted goes on when the same command is given again; finished points of a sweep are skipped. Any number of
-/// processes, also on several machines, may run the same command on one folder: each takes the next free point. One that
-/// fails is named at the end, and the next command tries it once more. With
-/// `mode = "decentralised"` the clients are the peers of `[topology]`, with the models of real ones that wait for
-/// each other; accuracy is then the mean over the peers' own models. JSON: one object a line for each point, as in
-/// its summary.json; `seconds` leaves out the `resumed` rounds. Of a point that was finished earlier `resumed` is
-/// "finished", and `resumed_rounds` has that number.
+/// FILE is a run file (see deploy/samples/run.toml) with two optional extra sections. [simulation] sets
+/// `clients` and `seeds`. [sweep] gives a list of values for each key path to vary, and `settings`, a list of
+/// labelled tables that override the file. Each combination of settings and seed is one trial. Every setting
+/// runs with its first seed before any runs with the next.
+///
+/// Results are bit-identical on any number of threads. They also match a real federation with the same seed,
+/// cohort and partition whose workers are named worker-1, worker-2 and so on, except for the secret noise of
+/// private runs.
+///
+/// Repeating a command resumes interrupted trials and skips finished ones. Any number of processes, even on
+/// different machines, can run the same command on one output folder, and each takes the next free trial.
+/// Failed trials are listed at the end and retried once by the next command.
+///
+/// With `mode = "decentralised"`, the clients are the peers of `[topology]`, and their models match those of
+/// real synchronous peers. Accuracy is then the mean over the peers' models.
+///
+/// JSON fields (one object per trial): the same as the trial's summary.json. `seconds` excludes the `resumed`
+/// rounds. For a trial that finished earlier, `resumed` is "finished" and `resumed_rounds` holds that number.
+/// With --list: number, point (the trial's name), state (waiting, running, interrupted, failed or finished),
+/// round, rounds, folder. With --forget: client, method, rows (model, held_out, others, client, membership).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The run file (TOML)
+    /// Run file (TOML)
     file: PathBuf,
     /// Sets a key path, e.g. local.lr=0.1; several values, e.g. algorithm.kind=fedavg,scaffold, make a sweep
     #[arg(long = "set", value_name = "KEY=VALUE,…")]
@@ -48,55 +55,55 @@ pub(crate) struct Args {
     /// Seeds: 0..3 (0, 1 and 2) or 0,4,7; several make a sweep
     #[arg(long, value_name = "SEEDS")]
     seeds: Option<Seeds>,
-    /// Virtual clients [default: `clients` of [simulation], else as many as the data name]
+    /// Number of virtual clients [default: `simulation.clients`, or the number of natural clients in the
+    /// data]
     #[arg(long, alias = "workers", value_name = "N")]
     clients: Option<usize>,
-    /// A folder or file with the data, or NAME=PATH for each data set of a sweep; digits need none
+    /// Data file or folder, or NAME=PATH for each data set of a sweep; not needed for synthetic digits
     #[arg(long, value_name = "PATH")]
     data: Vec<DataArg>,
     #[command(flatten)]
     reading: Reading,
-    /// Program that answers for a model of one's own, e.g. "python client.py"
+    /// Command that trains a custom model, e.g. "python client.py"
     #[arg(long, value_name = "COMMAND")]
     model: Option<String>,
-    /// Processes of that program; clients train side by side on them
+    /// Number of --model processes, on which clients train concurrently
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     processes: u16,
-    /// Procedural digits to train on
+    /// Number of synthetic digits to train on
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(10..=10_000_000))]
     examples: u32,
-    /// Clients that run side by side, and threads that evaluate beside them; 0: one for each core
+    /// Number of clients to train concurrently, and of evaluation threads; 0 uses one per core
     #[arg(long, value_name = "N", default_value_t = 0)]
     threads: usize,
-    /// Where clients train: auto (a GPU where one can be used, else the CPU), cpu, cuda or cuda:N
+    /// Training device: auto (a GPU if available, otherwise the CPU), cpu, cuda or cuda:N
     #[arg(long, value_name = "DEVICE", default_value_t = Choice::Auto)]
     device: Choice,
-    /// On a GPU, what products are computed in: f32, tf32 or bf16
+    /// Precision of matrix products on a GPU: f32, tf32 or bf16
     #[arg(long, value_name = "PRECISION", default_value_t = Precision::F32)]
     precision: Precision,
-    /// Points of a sweep that run side by side, each on an equal part of the threads; results do not depend on it
+    /// Number of trials to run concurrently, sharing the threads equally; does not affect results
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     parallel: u16,
-    /// Stops after so many seconds, between two rounds (exit code 75); the same command goes on from there
+    /// Stops between two rounds after this many seconds, with exit code 75; repeat the command to resume
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     time_limit: Option<Duration>,
-    /// Folder for what is written; a sweep has a folder in it for each point
+    /// Output folder; a sweep creates one subfolder per trial
     #[arg(long, value_name = "DIR", default_value = "starling-simulation")]
     out: PathBuf,
-    /// Least seconds between two checkpoints, from which an interrupted simulation goes on; 0: every round
+    /// Minimum interval between checkpoints in seconds; 0 saves every round
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     checkpoint: u64,
-    /// Client state that may stay in memory, in MB; the rest is kept in files
+    /// Memory limit for client state in MB; the rest is kept on disk
     #[arg(long, value_name = "MB", default_value_t = 1024)]
     state_memory: u64,
-    /// Derives the noise of private runs from the seed, for tests: it protects nobody
+    /// Derives the noise of private runs from the seed; for tests only, because it provides no privacy
     #[arg(long)]
     reproducible_noise: bool,
-    /// Runs only this point of a sweep, by its number or name in --list; may be repeated
+    /// Runs only this trial, by its number or name in --list; can be repeated
     #[arg(long, value_name = "POINT")]
     only: Vec<String>,
-    /// Lists the points with their state, and runs none. JSON: an object a line with number, point, state (waiting, running,
-    /// interrupted, failed or finished), round, rounds and folder
+    /// Lists the trials and their state without running any
     #[arg(long, conflicts_with = "client")]
     list: bool,
     #[command(flatten)]
@@ -137,14 +144,14 @@ impl Args {
     }
 }
 
-/// Reads a number of seconds, which need not be whole.
+/// Parses a number of seconds, which may be fractional.
 fn seconds(text: &str) -> Result<Duration, &'static str> {
     let number = text.parse::<f64>().ok().filter(|number| *number >= 0.0);
     let number = number.ok_or("expected a number of seconds, such as 3600 or 0.5")?;
     Ok(Duration::try_from_secs_f64(number).unwrap_or(Duration::MAX))
 }
 
-/// Runs every point.
+/// Runs `starling simulate`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let text = output::read_settings(&args.file)?;
     let mut rules = OwnRules::beside(&args.file);
@@ -161,7 +168,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     }
     if sweep.points.iter().any(|point| point.has_narrow_sums) {
         output::note(
-            "warning: sums have 64 bits here: `secure.bits` and `secure.range` hold in a real federation alone",
+            "warning: sums have 64 bits here: `secure.bits` and `secure.range` only apply in a real federation",
         );
     }
     if let Some(Point { spec, clients, .. }) = sweep.points.first() {
@@ -180,7 +187,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if many && done > 0 {
         let compared = compare::Comparison::read(&outcome.folders, output::note)?;
         let plot = args.out.join("comparison.svg");
-        // Runs that are not evaluated have nothing to draw.
+        // Runs without evaluation have nothing to plot.
         let drawn = compare::svg(&compared, compare::AccuracyCurve::HeldOut, None)
             .map_err(Failure::from)
             .and_then(|picture| output::write_file(&plot, true, &[picture.as_bytes()]))
@@ -193,8 +200,8 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     }
     if outcome.elsewhere > 0 {
         let text = match outcome.elsewhere {
-            1 => "1 point runs in another process: `--list` shows it".to_owned(),
-            more => format!("{more} points run in other processes: `--list` shows them"),
+            1 => "1 trial runs in another process: `--list` shows it".to_owned(),
+            more => format!("{more} trials run in other processes: `--list` shows them"),
         };
         output::note(text);
     }

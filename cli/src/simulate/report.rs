@@ -1,4 +1,4 @@
-//! Summary of a finished point for people: only what was measured.
+//! Formats the summary of a finished trial, omitting metrics that were not measured.
 
 use super::peers;
 use crate::{exit::Failure, output, table};
@@ -8,10 +8,10 @@ use experiments::{
 };
 use serde_json::{Value, json};
 
-/// Most classes of which each has a line.
+/// Maximum number of classes that get a line each.
 const SHOWN: usize = 3;
 
-/// Prints the summary of a point; of one among many a line.
+/// Prints a trial's summary, or a single line if the trial is one of `many`.
 pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Failure> {
     if json {
         return output::line(summary);
@@ -22,7 +22,7 @@ pub(super) fn report(summary: &Value, json: bool, many: bool) -> Result<(), Fail
     output::line(if many { line(summary) } else { text(summary) })
 }
 
-/// Time of the process that finished a simulation, and the rounds that are not in it.
+/// Formats the run time of the process that finished the trial, noting any resumed rounds that it excludes.
 fn time(summary: &Value) -> String {
     let seconds = summary["seconds"].as_f64().unwrap_or(0.0);
     match summary["resumed"].as_u64().or_else(|| summary["resumed_rounds"].as_u64()) {
@@ -32,7 +32,7 @@ fn time(summary: &Value) -> String {
     }
 }
 
-/// One line for a point of a sweep.
+/// Formats one line for a trial of a sweep.
 fn line(summary: &Value) -> String {
     let known = [
         ("accuracy", summary["accuracy"].as_f64().map(table::percent)),
@@ -62,7 +62,7 @@ fn text(summary: &Value) -> String {
         Some(format!("{} (95 %: {} to {})", ece?, low?, high?))
     };
     let clients = || {
-        // Models of one's own and numbers are judged by the clients themselves.
+        // Custom models and regression models are evaluated by the clients themselves.
         let told = &summary["client_scores"]["accuracy"];
         let mean = percent(&summary["client_accuracy"]).or_else(|| percent(&told["mean"]))?;
         let worst = percent(&summary["client_accuracy_worst_decile"]);
@@ -96,7 +96,7 @@ fn text(summary: &Value) -> String {
     table::pairs(&all.filter_map(|(name, value)| Some((name, value?))).collect::<Vec<_>>())
 }
 
-/// A line for each of a few classes, else one for the means over all.
+/// Returns one line per class if there are few classes, and otherwise one line of means.
 fn of_classes(classes: &[Class]) -> Vec<(String, String)> {
     let percent = |share: Option<f64>| table::or_dash(share, table::percent);
     let area = |area: Option<f64>| table::or_dash(area, |area| format!("{area:.4}"));

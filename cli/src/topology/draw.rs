@@ -1,5 +1,5 @@
-//! A graph as SVG: nodes on a circle, an arrow for each edge with its weight, the rounds of a schedule
-//! side by side.
+//! Draws a topology as SVG, with nodes on a circle and a weighted arrow for each edge. The rounds of a
+//! time-varying topology appear side by side.
 
 use gossip::Schedule;
 use std::{
@@ -7,14 +7,14 @@ use std::{
     fmt::Write,
 };
 
-/// Side of the square of one round.
+/// Side length of one round's panel in pixels.
 const SIDE: f64 = 420.0;
 const MARGIN: f64 = 46.0;
-/// Rounds that are drawn: those of a longer period look alike.
+/// Maximum number of rounds to draw. Further rounds of a longer period look similar.
 const ROUNDS: u64 = 8;
-/// Rounds in a row.
+/// Number of panels per row.
 const ACROSS: u64 = 4;
-/// With more edges than this in a round, weights would hide the graph.
+/// Maximum number of edges per round for which weights are shown. More labels would hide the graph.
 const LABELLED: usize = 72;
 
 /// Draws the graphs of one period, or the first rounds of it.
@@ -61,7 +61,7 @@ fn panel(out: &mut String, schedule: &Schedule, round: u64, left: f64, top: f64)
         for share in mixing.column(from).iter().filter(|share| share.to != from) {
             let mutual = mixing.column(share.to).iter().find(|back| back.to == from);
             let same = mutual.is_some_and(|back| back.weight == share.weight);
-            // One line with two tips stands for an edge that is the same in both directions.
+            // Draw a symmetric edge once, as a double-headed arrow.
             if same && from > share.to {
                 continue;
             }
@@ -97,26 +97,26 @@ fn panel(out: &mut String, schedule: &Schedule, round: u64, left: f64, top: f64)
     out.push_str("</g>\n");
 }
 
-/// Place of a node: clockwise from the top.
+/// Returns a node's coordinates. Nodes run clockwise from the top.
 fn place(node: usize, nodes: usize) -> (f64, f64) {
     let angle = TAU * node as f64 / nodes as f64 - FRAC_PI_2;
     let radius = SIDE / 2.0 - MARGIN;
     (SIDE / 2.0 + radius * angle.cos(), SIDE / 2.0 + 8.0 + radius * angle.sin())
 }
 
-/// An edge of the graph, with the places of its nodes.
+/// An edge to draw, with the coordinates of its ends.
 struct Edge {
     from: (f64, f64),
     to: (f64, f64),
-    /// Edge that goes both ways, with a tip at either end.
+    /// Whether the edge has an arrowhead at both ends.
     both: bool,
-    /// Edge that is bent, because another one goes back beside it.
+    /// Whether the edge is curved to avoid a reverse edge with a different weight.
     bent: bool,
     /// The edge's weight, if weights are shown.
     label: Option<String>,
 }
 
-/// Draws an edge between nodes of this size.
+/// Draws an edge between nodes of radius `size`.
 fn arrow(out: &mut String, edge: &Edge, size: f64) {
     let Edge { from: (x0, y0), to: (x1, y1), both, bent, label } = edge;
     let dx = x1 - x0;
@@ -149,7 +149,7 @@ fn arrow(out: &mut String, edge: &Edge, size: f64) {
     );
 }
 
-/// Two digits, without zeros that say nothing.
+/// Formats a number with up to two decimals and no trailing zeros.
 fn decimal(value: f64) -> String {
     format!("{value:.2}").trim_end_matches('0').trim_end_matches('.').to_owned()
 }

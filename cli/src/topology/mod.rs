@@ -1,4 +1,4 @@
-//! `starling topology`: what a graph promises before anybody trains over it, and how it looks.
+//! `starling topology`: lists, analyses and draws communication graphs before a run uses them.
 
 mod draw;
 
@@ -19,7 +19,7 @@ use std::{
     sync::Arc,
 };
 
-/// Looks at the graphs that peers can mix over.
+/// Lists and analyses communication topologies for decentralised runs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -28,61 +28,65 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Every topology with its keys and their defaults; JSON: one object a line, with kind, directed, keys,
-    /// citation
+    /// Lists all topologies with their settings and defaults.
+    ///
+    /// JSON fields (one object per topology): kind, directed, keys, citation.
     List {
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
     },
-    /// Connectivity, mixing rate, imbalance, traffic, and what to change. Fails (exit code 1) when a run over
-    /// it could not reach consensus. JSON: one object, with topology, plan, analysis and findings
+    /// Reports a topology's connectivity, mixing rate, imbalance and traffic, with advice.
+    ///
+    /// Exits with 1 if a run on this topology could not reach consensus.
+    ///
+    /// JSON fields: topology, plan, analysis, findings.
     Report(Box<Ask>),
 }
 
 #[derive(Debug, clap::Args)]
 struct Ask {
-    /// The topology, as `starling topology list` names it [default: edges, with --edges]
+    /// Topology from `starling topology list` [default with --edges: edges]
     #[arg(long, required_unless_present = "edges")]
     kind: Option<String>,
-    /// Peers [default: with --edges, as many as the edges name]
+    /// Number of peers [default with --edges: inferred from the file]
     #[arg(long, value_name = "N", required_unless_present = "edges",
           value_parser = clap::value_parser!(u64).range(1..=1024))]
     n: Option<u64>,
-    /// A key of the topology, as under [topology] in a run file; may be repeated
+    /// Sets a topology key, as under [topology] in a run file; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// A file of edges, one a line: sender, receiver and, for --set weights=given, the sender's share
+    /// File with one edge per line: sender, receiver and, with --set weights=given, the weight
     #[arg(long, value_name = "FILE")]
     edges: Option<PathBuf>,
-    /// How peers mix [default: symmetric where the graph is undirected, else push]
+    /// Mixing mode [default: symmetric for undirected graphs, otherwise push]
     #[arg(long, value_enum)]
     mode: Option<ModeArg>,
-    /// Mixing steps a round
+    /// Mixing steps per round
     #[arg(long, value_name = "Q", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     repeats: u64,
-    /// Rounds of the run
+    /// Number of rounds in the run
     #[arg(long, value_name = "R")]
     rounds: Option<u64>,
-    /// Change of a model in a round per unit of gradient
+    /// Effective step size: the model's change per round and unit of gradient
     #[arg(long)]
     step: Option<f64>,
-    /// Largest curvature of the objective, L
+    /// Smoothness constant L of the objective
     #[arg(long, value_name = "L")]
     smoothness: Option<f64>,
     /// Probability that a message is lost
     #[arg(long, value_name = "P", default_value_t = 0.0)]
     loss: f64,
-    /// Treats lost messages as other systems do: they are neither sent again nor taken back
+    /// Assumes that lost messages are neither resent nor reclaimed, as in other systems
     #[arg(long)]
     no_ledger: bool,
-    /// Seed of topologies that are drawn at random
+    /// Seed for random topologies
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// Draws the graph, the rounds of a schedule side by side
+    /// Draws the graph to this SVG file, with the rounds of a time-varying topology side by side
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
-    /// Replaces an existing drawing
+    /// Overwrites the --svg file if it exists
     #[arg(long)]
     force: bool,
     /// Prints JSON instead of text
@@ -98,7 +102,7 @@ enum ModeArg {
     Push,
 }
 
-/// Does what was asked.
+/// Runs the selected `starling topology` subcommand.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     match &args.what {
         What::List { json } => list(*json),
@@ -174,7 +178,7 @@ fn schedule(ask: &Ask) -> Result<Schedule, Failure> {
         let (key, value) = text
             .split_once('=')
             .ok_or_else(|| Failure::usage(format!("--set {text}: expected KEY=VALUE, e.g. peers=2")))?;
-        // Text that is no JSON is a word: `weights=sinkhorn` needs no quotes.
+        // Treat a value that is not JSON as a string, so that `weights=sinkhorn` needs no quotes.
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
         params.insert(key.to_owned(), value);
     }
@@ -198,7 +202,7 @@ fn schedule(ask: &Ask) -> Result<Schedule, Failure> {
     Schedule::new(Arc::from(topology), nodes, ask.seed).map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// Sender, receiver and weight of each line; `#` begins a comment.
+/// Reads the sender, receiver and optional weight on each line. `#` starts a comment.
 fn edges(file: &Path) -> Result<Vec<(u64, u64, Option<f64>)>, Failure> {
     let text = output::read_settings(file)?;
     let lines = text.lines().enumerate().map(|(at, line)| (at + 1, line.split('#').next().unwrap_or("")));

@@ -12,13 +12,13 @@ use ::worker::{
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
-/// The worker on this machine, whether it runs or not.
+/// Flags that locate the local worker, which does not have to be running.
 #[derive(Debug, clap::Args)]
 pub(super) struct Site {
-    /// The worker's configuration
+    /// Worker configuration file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The worker's state directory, if it is not the one in the configuration
+    /// Worker state folder [default: from the configuration]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
     /// Prints JSON instead of text
@@ -81,7 +81,7 @@ fn as_json(config: &Config, review: &Review) -> Value {
     json!({
         "id": review.id, "run": review.run, "state": review.state.label(), "received": review.received,
         "submitter": review.submitter, "trains": trains, "reads": reads, "sends": sends,
-        // Through its text, which keeps 32-bit numbers as they were written.
+        // Convert through text, so that 32-bit floats keep their written form.
         "spec": serde_json::from_str::<Value>(&review.spec.to_json()).unwrap_or_default(),
     })
 }

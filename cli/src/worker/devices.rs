@@ -1,10 +1,10 @@
-//! `starling worker devices`: what this machine would compute with, and what is missing for more.
+//! `starling worker devices`: reports this machine's compute devices and any missing GPU libraries.
 
 use crate::{exit::Failure, output, table};
 use engine::cuda::{DeviceError, Survey};
 use serde_json::json;
 
-/// Looks and prints.
+/// Detects the devices and prints the report.
 pub(super) fn main(json: bool) -> Result<(), Failure> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let instructions = engine::instructions();
@@ -13,7 +13,7 @@ pub(super) fn main(json: bool) -> Result<(), Failure> {
     let missing = [survey.gpus.as_ref().err(), survey.nvrtc.as_ref().err(), survey.cublas.as_ref().err()];
     let missing = missing.into_iter().flatten().next();
     let used = if missing.is_some() { "cpu" } else { "cuda" };
-    let why = missing.map_or("driver, NVRTC and cuBLAS are there".to_owned(), ToString::to_string);
+    let why = missing.map_or("driver, NVRTC and cuBLAS were found".to_owned(), ToString::to_string);
     let kernels = survey.vector_kernels();
     if json {
         let gpus = survey.gpus.as_deref().unwrap_or_default().iter().map(|gpu| {

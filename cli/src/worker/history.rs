@@ -16,15 +16,13 @@ use proto::{
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// Column names in one line of text; `--json` has all.
+/// Maximum number of column names per line of text. `--json` lists all of them.
 const COLUMNS_SHOWN: usize = 8;
 
-/// Shows everything that the worker on this machine has sent and that depends on its records, oldest first
+/// Shows everything that the local worker has sent that depends on its records, oldest first.
 ///
-/// JSON: one object a line, with time, coordinator, run, round, kind, data, columns, run_file, run_file_path,
-/// statistics_path, submitter, bytes, digest, masked, epsilon, delta, message.
-///
-/// Example: starling worker history --config worker.toml --run ward-1
+/// JSON fields (one object per disclosure): time, coordinator, run, round, kind, data, columns, run_file,
+/// run_file_path, statistics_path, submitter, bytes, digest, masked, epsilon, delta, message.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Shows only this run, by its id or its name
@@ -88,12 +86,13 @@ pub(super) fn main(args: &Args) -> Result<(), Failure> {
     damage.map_or(Ok(()), |error| Err(unreadable(error)))
 }
 
-/// Run ids are the run's name, a dash and a number.
+/// Returns true if `run` is the entry's run ID or run name. An ID is the name, a dash and a number.
 fn is_of_run(entry: &Disclosure, run: &str) -> bool {
     entry.run == run || entry.run.rsplit_once('-').is_some_and(|(name, _)| name == run)
 }
 
-/// Columns, with the label last, that a stored run file or set of statistics names; `None` if it is not about a table.
+/// Returns the columns in a stored run file or statistics document, with the label last. Returns `None` if
+/// the data is not a table.
 fn read_columns(log: &DisclosureLog, document: &Digest, is_statistics: bool) -> Option<Vec<String>> {
     let text = std::fs::read_to_string(log.document(document)).ok()?;
     if is_statistics {
@@ -148,7 +147,7 @@ fn row(entry: &Disclosure, columns: Option<&[String]>) -> Vec<String> {
         entry.data.clone(),
         if entry.bytes == 0 { "–".to_owned() } else { table::bytes(entry.bytes) },
         if protection.is_empty() { "none".to_owned() } else { protection.join(", ") },
-        // Column names come from a run file that somebody else wrote.
+        // Escape control characters, because column names come from an untrusted run file.
         content
             .chars()
             .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })

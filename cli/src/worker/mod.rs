@@ -1,4 +1,4 @@
-//! `starling worker`: the life of a worker process, and what the coordinator knows of its workers.
+//! `starling worker`: runs a worker, manages the local worker, or queries the coordinator about its workers.
 
 mod approval;
 mod devices;
@@ -19,10 +19,10 @@ use clap::Subcommand;
 use proto::v1::WorkerSummary;
 use tokio_util::sync::CancellationToken;
 
-/// Runs a worker until SIGTERM or SIGINT, or asks the coordinator about its workers.
+/// Runs a worker, or manages workers.
 ///
-/// Flags win over environment variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), those over the
-/// file.
+/// Without a subcommand, the worker runs until it receives SIGTERM or SIGINT. Flags override environment
+/// variables (`STARLING__KEY`, `STARLING__SECTION__KEY`), which override the configuration file.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Args {
@@ -34,13 +34,13 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Args)]
 struct Serve {
-    /// The coordinator
+    /// Coordinator URL
     #[arg(long, value_name = "URL")]
     coordinator: Option<String>,
-    /// Name in run files of the model whose process has started this one; absent: any
+    /// Name in run files of the model that the parent process trains [default: any model]
     #[arg(long, value_name = "NAME")]
     model: Option<String>,
-    /// Ends when a run in which this worker took part is over and no other has work for it
+    /// Exits when a run that this worker took part in has ended and no other run has work for it
     #[arg(long)]
     until_done: bool,
     #[command(flatten)]
@@ -49,30 +49,38 @@ struct Serve {
 
 #[derive(Debug, Subcommand)]
 enum Ask {
-    /// Shows what a worker on this machine would compute with, and why; JSON: one object with used, why,
-    /// threads, instructions, gpus (name, compute_capability, memory_bytes), vector_kernels, nvrtc and cublas
-    /// (each found or missing, and a text)
+    /// Shows which device a worker on this machine would train on, and why.
+    ///
+    /// JSON fields: used, why, threads, instructions, gpus (name, compute_capability, memory_bytes), and
+    /// vector_kernels, nvrtc and cublas (each with found and text).
     Devices {
         /// Prints JSON instead of text
         #[arg(long)]
         json: bool,
     },
-    /// The workers that the coordinator knows; JSON: one object a line, with name, connected, quarantined,
-    /// program, datasets, silent_ms, applied, rejected, address, models (name, can)
+    /// Lists the workers known to the coordinator.
+    ///
+    /// JSON fields (one object per worker): name, connected, quarantined, program, datasets, silent_ms,
+    /// applied, rejected, address, models (name, can).
     List {
         #[command(flatten)]
         remote: Remote,
     },
     History(history::Args),
-    /// Lets a quarantined worker take part again; JSON: the worker as in `list`
+    /// Releases a worker from quarantine.
+    ///
+    /// JSON fields: the same as `worker list`.
     Release {
-        /// The worker
+        /// Name of the worker
         name: String,
         #[command(flatten)]
         remote: Remote,
     },
-    /// Shows the runs that wait for your approval at the worker on this machine: what each would read, and what would
-    /// leave the site; JSON: one object a line, with id, run, state, received, submitter, trains, reads, sends, spec
+    /// Lists the runs that await your approval on the local worker.
+    ///
+    /// Shows what each run would read and what would leave the site.
+    ///
+    /// JSON fields (one object per run): id, run, state, received, submitter, trains, reads, sends, spec.
     Pending {
         /// Also shows the runs that were approved or refused
         #[arg(long)]
@@ -80,41 +88,65 @@ enum Ask {
         #[command(flatten)]
         site: approval::Site,
     },
-    /// Lets the worker on this machine take part in a run, without a restart; JSON: the run as in `pending`
+    /// Approves a run on the local worker, without a restart.
+    ///
+    /// JSON fields: the same as `worker pending`.
     Approve {
-        /// The request's id, as `pending` shows it
+        /// Request ID from `worker pending`
         id: String,
         #[command(flatten)]
         site: approval::Site,
     },
-    /// Keeps the worker on this machine out of a run, even one that was approved; JSON: the run as in `pending`
+    /// Refuses a run on the local worker, even if it was approved earlier.
+    ///
+    /// JSON fields: the same as `worker pending`.
     Refuse {
-        /// The request's id, as `pending` shows it, or the run's id
+        /// Request ID from `worker pending`, or the run's ID
         id: String,
         #[command(flatten)]
         site: approval::Site,
     },
-    /// Draws the secret that the owners of all workers share for secure aggregation. Whoever runs the coordinator must
-    /// not get it
-    Secret,
-    /// Shows the key by which other workers know the one on this machine
+    /// Generates the secret that all site owners share for secure aggregation.
+    ///
+    /// The coordinator's operator must not learn this secret.
+    ///
+    /// JSON fields: secret.
+    Secret {
+        /// Prints JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
+    /// Shows the key fingerprint by which other workers identify the local worker.
+    ///
+    /// JSON fields: kind (`key`, or `secret` with --secret), fingerprint.
     Fingerprint {
-        /// Shows by what owners compare their secrets instead: it does not tell them
+        /// Shows the fingerprint of the shared secret instead, which owners can compare without revealing the
+        /// secret
         #[arg(long)]
         secret: bool,
+        /// Prints JSON instead of text
+        #[arg(long)]
+        json: bool,
         #[command(flatten)]
         place: secure::LocalWorker,
     },
-    /// Lets the worker on this machine accept another one's new key, once its owner has confirmed it by telephone
+    /// Accepts another worker's new key on the local worker.
+    ///
+    /// First confirm the key with its owner over a separate channel, such as the telephone.
+    ///
+    /// JSON fields: name, fingerprint.
     Trust {
-        /// The other worker
+        /// Name of the other worker
         name: String,
+        /// Prints JSON instead of text
+        #[arg(long)]
+        json: bool,
         #[command(flatten)]
         place: secure::LocalWorker,
     },
 }
 
-/// Runs a worker until told to stop, or asks about workers.
+/// Runs a worker or the selected subcommand.
 pub(crate) fn main(args: Args) -> Result<(), Failure> {
     match args.ask {
         Some(Ask::Devices { json }) => devices::main(json),
@@ -122,16 +154,16 @@ pub(crate) fn main(args: Args) -> Result<(), Failure> {
         Some(Ask::Pending { all, site }) => approval::pending(&site, all),
         Some(Ask::Approve { id, site }) => approval::approve(&site, &id),
         Some(Ask::Refuse { id, site }) => approval::refuse(&site, &id),
-        Some(Ask::Secret) => secure::secret(),
-        Some(Ask::Fingerprint { secret, place }) => secure::show_fingerprint(&place, secret),
-        Some(Ask::Trust { name, place }) => secure::trust(&place, &name),
+        Some(Ask::Secret { json }) => secure::secret(json),
+        Some(Ask::Fingerprint { secret, json, place }) => secure::show_fingerprint(&place, secret, json),
+        Some(Ask::Trust { name, json, place }) => secure::trust(&place, &name, json),
         Some(Ask::List { remote }) => life::runtime()?.block_on(list(&remote)),
         Some(Ask::Release { name, remote }) => life::runtime()?.block_on(release(&name, &remote)),
         None => serve(&args.serve),
     }
 }
 
-/// All layers of a worker's configuration.
+/// Extracts and validates a worker's configuration.
 pub(crate) fn configure(layers: &Layers) -> Result<::worker::Config, Failure> {
     let mut config: ::worker::Config = layers.extract()?;
     config.read_token().map_err(Failure::usage)?;
@@ -151,8 +183,8 @@ fn serve(args: &Serve) -> Result<(), Failure> {
     let offered: Vec<String> = trainers.offers().into_iter().map(|offer| offer.name).collect();
     let config = config.bind_models(&offered).map_err(Failure::usage)?;
     life::runtime()?.block_on(async {
-        // Not once it is connected: a machine that starts without its coordinator must not wait for it, nor systemd
-        // end a worker that does.
+        // Report readiness without waiting for a connection. An unreachable coordinator must neither block
+        // the machine's boot nor make systemd kill the worker.
         notify::ready();
         let work = ::worker::run(config, Box::new(trainers), stop.clone().cancelled_owned());
         life::supervise(args.daemon.life, stop, work).await

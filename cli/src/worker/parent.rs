@@ -1,4 +1,4 @@
-//! The model's process that has started this one, as `starling.work(model)` in Python does.
+//! Detects a parent training process that started this one, as `starling.work(model)` does in Python.
 
 use crate::exit::Failure;
 use ::worker::Parent;
@@ -10,10 +10,10 @@ use std::{
 use tokio_util::sync::CancellationToken;
 use training::objective::wait_until_closed;
 
-/// Says that standard input is a socket to a model's process.
+/// Environment variable that marks stdin as a socket to the parent training process.
 const SOCKET: &str = "STARLING_MODEL_SOCKET";
 
-/// The process, if there is one; `stop` is cancelled when it leaves.
+/// Returns the parent training process, if there is one. `stop` is cancelled when the parent disconnects.
 pub(crate) fn find(model: Option<&String>, stop: &CancellationToken) -> Result<Option<Parent>, Failure> {
     if std::env::var_os(SOCKET).is_none_or(|value| value != "stdin") {
         return match model {
@@ -25,7 +25,7 @@ pub(crate) fn find(model: Option<&String>, stop: &CancellationToken) -> Result<O
         };
     }
     let cannot =
-        |error| Failure::internal(format!("the line to the model's process cannot be used: {error}"));
+        |error| Failure::internal(format!("the connection to the model's process cannot be used: {error}"));
     let line = UnixStream::from(stdin().as_fd().try_clone_to_owned().map_err(cannot)?);
     let watched = line.try_clone().map_err(cannot)?;
     let stop = stop.clone();

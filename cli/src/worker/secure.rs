@@ -1,4 +1,4 @@
-//! `starling worker secret`, `fingerprint` and `trust`: what the owners of workers exchange for secure aggregation.
+//! `starling worker secret`, `fingerprint` and `trust`: key management for secure aggregation.
 
 use crate::{
     config::Layers,
@@ -7,15 +7,16 @@ use crate::{
 };
 use ::worker::secure::{Coworkers, TrustError, fingerprint};
 use masks::FederationSecret;
+use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// A worker on this machine, whether it runs or not.
+/// Flags that locate the local worker, which does not have to be running.
 #[derive(Debug, clap::Args)]
 pub(super) struct LocalWorker {
-    /// Its configuration; absent: the environment, and the default state directory
+    /// Worker configuration file [default: environment variables and the default state folder]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where its state is kept, if not where the configuration says
+    /// Worker state folder [default: from the configuration]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
 }
@@ -31,25 +32,29 @@ impl LocalWorker {
     }
 }
 
-/// Draws a secret and prints it.
-pub(super) fn secret() -> Result<(), Failure> {
-    output::line(FederationSecret(identity::random()).text())
+/// Generates a federation secret and prints it.
+pub(super) fn secret(json: bool) -> Result<(), Failure> {
+    let secret = FederationSecret(identity::random()).text();
+    if json { output::line(json!({ "secret": secret })) } else { output::line(secret) }
 }
 
-/// Prints by what others know a worker, or by what owners compare their secrets.
-pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool) -> Result<(), Failure> {
+/// Prints the fingerprint of the worker's key, or of the shared secret if `of_secret` is true.
+pub(super) fn show_fingerprint(place: &LocalWorker, of_secret: bool, json: bool) -> Result<(), Failure> {
     let config = place.worker()?;
+    let print = |kind: &str, text: String| {
+        if json { output::line(json!({ "kind": kind, "fingerprint": text })) } else { output::line(text) }
+    };
     if !of_secret {
-        return output::line(fingerprint(&config.state_dir).map_err(failed)?);
+        return print("key", fingerprint(&config.state_dir).map_err(failed)?.to_string());
     }
     let advice = "there is no secret in the configuration; give the worker's with --config, and write `secret` under \
                   [secure] there: one owner gets it from `starling worker secret` and gives it to the others";
     let secure = config.secure.ok_or_else(|| Failure::usage(advice))?;
-    output::line(secure.secret.fingerprint())
+    print("secret", secure.secret.fingerprint())
 }
 
-/// Accepts the new key of a worker, which its owner has confirmed.
-pub(super) fn trust(place: &LocalWorker, name: &str) -> Result<(), Failure> {
+/// Accepts another worker's new key, which its owner has confirmed.
+pub(super) fn trust(place: &LocalWorker, name: &str, json: bool) -> Result<(), Failure> {
     let config = place.worker()?;
     if let Some(file) = config.secure.and_then(|secure| secure.known) {
         let text = format!(
@@ -58,13 +63,16 @@ pub(super) fn trust(place: &LocalWorker, name: &str) -> Result<(), Failure> {
         );
         return Err(Failure::usage(text));
     }
-    let trusted = accept(&config.state_dir, name)?;
-    output::line(trusted)
+    let key = accept(&config.state_dir, name)?;
+    if json {
+        return output::line(json!({ "name": name, "fingerprint": key }));
+    }
+    output::line(format!("{name} is known as {key} from now on"))
 }
 
 fn accept(state_dir: &Path, name: &str) -> Result<String, Failure> {
     match Coworkers::new(state_dir).trust(name) {
-        Ok(key) => Ok(format!("{name} is known as {key} from now on")),
+        Ok(key) => Ok(key.to_string()),
         Err(TrustError::Nothing(text)) => Err(Failure::new(Code::NotFound, text)),
         Err(TrustError::File(error)) => Err(failed(error)),
     }

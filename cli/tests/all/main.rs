@@ -12,6 +12,7 @@ mod crowds;
 mod demo;
 mod fleet;
 mod forget;
+mod help;
 mod judged;
 mod kill_points;
 mod manual;

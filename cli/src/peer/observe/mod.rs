@@ -1,8 +1,8 @@
-//! `starling peer observe`: all peers of a run at a glance, for somebody who takes no part in it.
+//! `starling peer observe`: monitors all peers of a run without taking part in it.
 //!
-//! An observer asks peers how they stand, as `peer status` does, and asks those that they tell of. It is no
-//! member and sends no rumour, so that nobody counts it, waits for it or mixes with it; its certificate lets
-//! it ask this one question.
+//! The observer polls peers for their status, as `peer status` does, and discovers other peers from their
+//! member lists. It is not a member and sends no gossip, so no peer counts it, waits for it or mixes with it.
+//! An observer certificate only permits status requests.
 
 mod peer_view;
 mod serve;
@@ -23,14 +23,14 @@ use std::{
 };
 use tokio::{sync::watch, time::timeout};
 
-/// Peers that are asked at the same time.
+/// Maximum number of concurrent status requests.
 const AT_ONCE: usize = 32;
-/// A peer answers within this time or is silent at this look.
+/// Time after which a peer counts as unresponsive for this poll.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Observe {
-    /// Some peers to ask for all others, as HOST:PORT; one that can be reached is enough
+    /// Peers (HOST:PORT) from which to discover the others; one reachable peer is enough
     #[arg(
         long,
         value_name = "ADDR",
@@ -42,16 +42,16 @@ pub(super) struct Observe {
     /// Your key and certificate, from `starling ca observer` or `starling ca init`
     #[arg(long, value_name = "FILE", env = "STARLING_IDENTITY")]
     identity: PathBuf,
-    /// Seconds between two looks
+    /// Polling interval in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1.0, value_parser = seconds)]
     every: f64,
-    /// Looks once and ends; fails if no peer answers
+    /// Polls once and exits; fails if no peer responds
     #[arg(long)]
     once: bool,
-    /// Serves the same as a page for browsers, and metrics for Prometheus, on this address of this machine
+    /// Serves a status page and Prometheus metrics on this local address
     #[arg(long, value_name = "ADDR", conflicts_with = "once")]
     page: Option<SocketAddr>,
-    /// With --page: on an address that others can reach, too, without encryption
+    /// Allows --page, unencrypted, on an address that other machines can reach
     #[arg(long, requires = "page")]
     insecure: bool,
     /// Prints JSON instead of a table
@@ -60,11 +60,11 @@ pub(super) struct Observe {
 }
 
 fn seconds(text: &str) -> Result<f64, String> {
-    let seconds: f64 = text.parse().map_err(|_| format!("`{text}` is no number of seconds"))?;
+    let seconds: f64 = text.parse().map_err(|_| format!("`{text}` is not a number of seconds"))?;
     if (0.1..=3_600.0).contains(&seconds) { Ok(seconds) } else { Err("expected 0.1 to 3600 seconds".into()) }
 }
 
-/// Observes until every peer is done, or until it is interrupted.
+/// Polls until every peer has finished or the command is interrupted.
 pub(super) async fn main(args: &Observe) -> Result<(), Failure> {
     let who = Who { peer: String::new(), identity: args.identity.clone() };
     let asked = Asked::new(&who)?;
@@ -86,7 +86,7 @@ pub(super) async fn main(args: &Observe) -> Result<(), Failure> {
             }
             let finished = peers.finished();
             let _ = told.send(peers);
-            // A page stays for whoever reads it.
+            // With a status page, keep running so that the page stays available.
             if finished && args.page.is_none() {
                 return Ok(());
             }
@@ -100,10 +100,10 @@ fn nobody() -> Failure {
     Failure::new(Code::Unavailable, "no peer that takes part in a run answers")
 }
 
-/// Asks everybody once; gives why one of the first addresses did not answer.
+/// Polls all peers once. Returns the error of a bootstrap address that did not respond, if any.
 ///
 /// # Errors
-/// If this observer may not ask, or an address is none.
+/// Fails if the observer is not authorised or an address is invalid.
 async fn look(asked: &Asked, view: &mut PeerView) -> Result<Option<Failure>, Failure> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let first = view.begin(now);
@@ -142,10 +142,10 @@ async fn question(
     (place, answer)
 }
 
-/// Output of looks.
+/// Prints the result of each poll.
 struct Screen {
     json: bool,
-    /// Each table takes the place of the last one.
+    /// Whether each table replaces the previous one on the terminal.
     live: bool,
 }
 
@@ -159,7 +159,7 @@ impl Screen {
             return output::line(serde_json::to_string(peers).map_err(Failure::internal)?);
         }
         if self.live {
-            // Home, and nothing of before.
+            // Move the cursor home and clear the screen.
             let _ = write!(std::io::stdout(), "\x1b[H\x1b[J");
         }
         output::line(format!("{}\n", peers.text()))

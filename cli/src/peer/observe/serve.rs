@@ -1,4 +1,4 @@
-//! The observer's page: what was seen at the last look, for whoever asks.
+//! Serves the result of the observer's last poll as a status page.
 
 use crate::exit::{Code, Failure};
 use page::{
@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// Serves until the handle is dropped.
+/// Serves the page until the returned handle is dropped.
 ///
 /// # Errors
-/// If the address is taken, or others could read there.
+/// Fails if the address is in use, or if it is not loopback and `insecure` is false.
 pub(super) async fn start(
     address: SocketAddr,
     insecure: bool,
@@ -20,8 +20,8 @@ pub(super) async fn start(
 ) -> Result<AbortOnDropHandle<()>, Failure> {
     if !address.ip().is_loopback() && !insecure {
         return Err(Failure::usage(format!(
-            "--page: {address} can be reached from other machines, and whoever reaches it could read all that the \
-             page tells; use 127.0.0.1, or --insecure on a network that you trust"
+            "--page: {address} can be reached from other machines, and anyone who can reach it could read \
+             the page; use 127.0.0.1, or --insecure on a network that you trust"
         )));
     }
     let cannot = |error| {

@@ -1,5 +1,5 @@
-//! Finds what the peers of a run that is over can have learned about each other: from the lines that each of
-//! them wrote of the vectors that reached it, and from their ledgers.
+//! Computes pairwise privacy for a finished run, from each peer's receipts of incoming vectors and its
+//! ledger.
 
 use super::{Args, Matrix, SHOWN, heat, steps};
 use crate::{
@@ -26,14 +26,14 @@ use std::{
 };
 use worker::peer::{Receipt, SEEN};
 
-/// A peer, as its directory tells of it.
+/// The records in one peer's state folder.
 struct Peer {
     name: String,
     seen: Vec<Receipt>,
     ledger: Journal,
 }
 
-/// Findings about a run that is over.
+/// The pairwise privacy report of a finished run.
 struct Learned {
     name: String,
     delta: f64,
@@ -45,7 +45,7 @@ struct Learned {
     as_planned: bool,
 }
 
-/// Reads, computes and prints.
+/// Reads the peers' records and prints the report.
 pub(super) fn main(args: &Args, spec: &RunSpec, mixing: &Mixing, delta: f64) -> Result<(), Failure> {
     let learned = learned(&args.peers, spec, mixing, delta)?;
     if let Some(file) = &args.svg {
@@ -56,7 +56,7 @@ pub(super) fn main(args: &Args, spec: &RunSpec, mixing: &Mixing, delta: f64) -> 
 
 fn learned(places: &[PathBuf], spec: &RunSpec, mixing: &Mixing, delta: f64) -> Result<Learned, Failure> {
     let mut peers = peers(places, spec)?;
-    // Peers are numbered as by the topology.
+    // Number the peers in the same order as the topology does.
     peers.sort_by_key(|peer| id_of(&peer.name));
     let number: BTreeMap<u64, usize> =
         peers.iter().enumerate().map(|(at, peer)| (id_of(&peer.name), at)).collect();
@@ -99,7 +99,7 @@ fn learned(places: &[PathBuf], spec: &RunSpec, mixing: &Mixing, delta: f64) -> R
     })
 }
 
-/// How many rounds of each are to reach each, if it is known beforehand.
+/// Returns how many of each peer's rounds should reach each other peer, if the schedule determines that.
 fn planned(spec: &RunSpec, mixing: &Mixing, peers: usize) -> Result<Option<Vec<Vec<Option<u64>>>>, Failure> {
     let known = mixing.config.barrier == Barrier::Synchronous && mixing.config.deadline_ms.is_none();
     if !known || peers != mixing.nodes {
@@ -109,7 +109,7 @@ fn planned(spec: &RunSpec, mixing: &Mixing, peers: usize) -> Result<Option<Vec<V
     Ok(Some((0..peers).map(|v| view.rounds(v)).collect()))
 }
 
-/// The directories of the run, among these and one level below.
+/// Reads the run's peer folders from `places` and their direct subfolders.
 fn peers(places: &[PathBuf], spec: &RunSpec) -> Result<Vec<Peer>, Failure> {
     let mut peers: Vec<Peer> = Vec::new();
     for place in places {
@@ -136,26 +136,31 @@ fn read(folder: &Path, spec: &RunSpec) -> Result<Peer, Failure> {
     let file = folder.join(SEEN);
     let wrong = |text: String| Failure::new(Code::Data, format!("{}: {text}", file.display()));
     let text = output::read_text(&file)?;
-    // A last line without its end was written by one that died before it used the vector.
+    // Drop an unterminated last line. The peer that wrote it died before using the vector.
     let whole = text.rfind('\n').map_or("", |end| &text[..=end]);
     let lines = whole.lines().map(serde_json::from_str::<Receipt>);
     let seen: Vec<Receipt> = lines.collect::<Result<_, _>>().map_err(|error| wrong(error.to_string()))?;
     let Some(Receipt::Started { peer, run, ledgers }) = seen.first() else {
-        return Err(wrong("its first line does not say whose it is".to_owned()));
+        return Err(wrong("its first line does not identify the peer".to_owned()));
     };
     if *run != spec.name {
-        return Err(wrong(format!("it is of run `{run}`, the run file is that of `{}`", spec.name)));
+        return Err(wrong(format!("it belongs to run `{run}`, but the run file is for `{}`", spec.name)));
     }
-    // Directories may have been brought together from other machines.
+    // The folder may have been copied from another machine, so also look for the ledger inside it.
     let ledger = format!("ledger/{}.jsonl", spec.data.name);
     let there = [ledgers.join(&ledger), folder.join(&ledger)].into_iter().find(|path| path.is_file());
-    let there = there.ok_or_else(|| wrong(format!("neither there nor here is a `{ledger}`")))?;
+    let there = there.ok_or_else(|| {
+        wrong(format!(
+            "cannot find `{ledger}` in the recorded ledger folder \
+        or in this folder"
+        ))
+    })?;
     let journal = Journal::parse(&output::read_text(&there)?)
         .map_err(|error| Failure::new(Code::Data, format!("{}: {error}", there.display())))?;
     Ok(Peer { name: peer.clone(), seen, ledger: journal })
 }
 
-/// Rounds, from 1, that a run released, and what each of them was.
+/// Returns a run's releases with their round numbers, which start at 1.
 fn releases<'a>(journal: &'a Journal, run: &'a str) -> impl Iterator<Item = (u64, &'a privacy::Event)> + 'a {
     journal.entries().iter().filter_map(move |entry| match entry {
         Entry::Released { run: of, round, event, .. } if of == run => Some((*round, event)),
@@ -167,8 +172,7 @@ fn rounds(journal: &Journal, run: &str) -> u64 {
     releases(journal, run).map(|(round, _)| round).max().unwrap_or(0)
 }
 
-/// ε of the first rounds of a run, by how many they are: of all that was released in them, also of a round that
-/// was done again.
+/// Returns the cumulative ε after each number of rounds, including the releases of repeated rounds.
 fn costs(journal: &Journal, run: &str, delta: f64) -> Result<Vec<f64>, Failure> {
     let unit = journal.ledger().unit();
     let adjacency = journal.ledger().adjacency();
@@ -223,7 +227,7 @@ impl Learned {
                 show(planned.most()),
                 show(planned.mean())
             ),
-            None => "; what would arrive when was not known beforehand".to_owned(),
+            None => "; arrival times were not known beforehand".to_owned(),
         };
         output::line(format!(
             "epsilon at delta {:e}: {} against everybody who saw all messages\n  a peer about another: at most \

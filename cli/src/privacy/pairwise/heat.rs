@@ -1,14 +1,15 @@
-//! The matrix of pairs as a picture: a row for who learns, a column for about whom, darker for more.
+//! Draws the pairwise ε matrix as a heat map. Rows are observers, columns are the observed peers, and darker
+//! cells mean larger ε.
 
 use std::fmt::Write;
 
-/// Side of the square of one matrix.
+/// Side length of one matrix in pixels.
 const SIDE: f64 = 420.0;
-/// Room for labels, on all sides.
+/// Margin for labels on each side, in pixels.
 const MARGIN: f64 = 52.0;
-/// With more peers than this, numbers would not fit the cells.
+/// Maximum number of peers for which cells show their value.
 const NUMBERED: usize = 10;
-/// With more peers than this, every so many are named.
+/// Maximum number of labels per axis.
 const NAMED: usize = 24;
 
 /// Draws titled matrices of ε side by side, in shades up to `most`.
@@ -79,7 +80,7 @@ fn draw(out: &mut String, title: &str, rows: &[Vec<Option<f64>>], most: f64) {
     out.push_str(&text(middle, SIDE + 2.0 * MARGIN + 6.0, 11.0, &scale));
 }
 
-/// Colour of a share, from white to the blue of all drawings.
+/// Returns the colour of a fraction, from white to the blue used in all plots.
 fn shade(share: f64) -> String {
     let mix = |dark: f64| (255.0 + (dark - 255.0) * share).round() as u8;
     format!("#{:02x}{:02x}{:02x}", mix(31.0), mix(100.0), mix(180.0))

@@ -1,4 +1,4 @@
-//! `starling privacy pairwise`: what the peers of a decentralised run learn about each other.
+//! `starling privacy pairwise`: computes the privacy loss between each pair of peers in a decentralised run.
 
 mod finished;
 mod heat;
@@ -17,43 +17,44 @@ use proto::spec::{Mixing, RunSpec};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-/// A matrix is printed for at most so many peers.
+/// Maximum number of peers for which the matrix is printed.
 const SHOWN: usize = 16;
-/// Mixing steps of single peers that are looked at.
+/// Maximum number of mixing steps to analyse, summed over all peers.
 const MOST_WORK: u64 = 2_000_000;
 
-/// Computes what each peer of a private decentralised run learns about each other one.
+/// Computes the pairwise privacy loss between the peers of a decentralised run.
 ///
-/// A peer sees the messages on its own edges only. A change that cannot have reached it by the end of the run
-/// costs nothing towards it (proved for every training; synchronous runs without deadlines). With the noise of
-/// the peers between counted, too, it costs less; that is proved for one round of training, and for more
-/// rounds it holds if changes do not depend on what was received.
+/// A peer only sees the messages on its own edges. An update that cannot reach a peer before the run ends
+/// costs nothing with respect to that peer. This bound is proved for any training in synchronous runs without
+/// deadlines. Counting the noise of intermediate peers gives a tighter bound. That bound is proved for one
+/// round, and holds for more rounds if updates do not depend on what was received.
 ///
-/// The guarantee against everybody, who sees all messages, is the one that the run's ledgers count.
+/// The run's ledgers track the guarantee against an adversary who sees all messages.
 ///
-/// With --peers it is told of a run that is over, from what the peers' state directories hold: which vectors
-/// reached whom, whatever was planned, late, lost or done again, and what each peer's ledger has paid.
+/// With --peers, the command analyses a finished run from the peers' state folders. It uses the vectors that
+/// actually arrived, including the effects of delays, losses and repeated rounds, and each peer's ledger.
 ///
-/// JSON: one object with run, nodes, rounds, noise_multiplier, delta, everybody, epsilon (rows: who learns,
-/// columns: about whom; null for itself), most, mean, linear (null if the run is too large: epsilon, most,
-/// mean, proved), drawing (null without --svg). With --peers: peers (names, in the matrices' order), trained
-/// (rounds of each) and as_planned, too; everybody is the largest of the peers' own ε, in each; planned (null if
-/// it was not known beforehand) has epsilon, most and mean.
+/// JSON fields: run, nodes, rounds, noise_multiplier, delta, everybody (ε against an adversary who sees all
+/// messages), epsilon (a matrix with observers as rows and observed peers as columns, null on the diagonal),
+/// most, mean, linear (epsilon, most, mean and proved, or null if the run is too large), drawing (null
+/// without --svg). --peers adds peers (names in matrix order), trained (rounds per peer), each (ε per peer,
+/// of which everybody is the largest), as_planned and planned (epsilon, most and mean, or null if not known
+/// in advance).
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The run file
+    /// Run file (TOML)
     #[arg(value_name = "RUN.toml")]
     file: PathBuf,
-    /// The state directories of the peers of a run that is over, or a folder that holds them
+    /// State folders of the peers of a finished run, or a folder that contains them
     #[arg(long, value_name = "DIR", num_args = 1..)]
     peers: Vec<PathBuf>,
-    /// δ; the run's own without it
+    /// δ [default: the run's δ]
     #[arg(long, value_parser = delta)]
     delta: Option<f64>,
-    /// Draws the matrix: who learns how much about whom
+    /// Plots the matrix as a heat map to this SVG file
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
-    /// Replaces an existing drawing
+    /// Overwrites the --svg file if it exists
     #[arg(long)]
     force: bool,
     /// Prints JSON instead of text
@@ -61,11 +62,11 @@ pub(crate) struct Args {
     json: bool,
 }
 
-/// ε for each pair: rows learn about columns.
+/// The ε of each pair of peers. Rows are observers and columns are the observed peers.
 struct Matrix(Vec<Vec<Option<f64>>>);
 
 impl Matrix {
-    /// Takes squared distances, in moves of one round over its noise.
+    /// Converts squared sensitivities to ε. `ratio` is one round's sensitivity divided by its noise.
     fn new(squares: Vec<Vec<Option<f64>>>, ratio: f64, delta: f64) -> Result<Self, Failure> {
         let epsilon = |square: f64| -> Result<f64, Failure> {
             Ok(Mu::new(ratio * square.sqrt()).map_err(Failure::usage)?.epsilon(delta))
@@ -97,7 +98,7 @@ impl Matrix {
     }
 }
 
-/// Computes and prints.
+/// Runs `starling privacy pairwise`.
 pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if let Some(file) = &args.svg {
         output::refuse_existing(file, args.force)?;
@@ -108,7 +109,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let mixing = spec.mixing().map_err(|error| wrong(&error))?;
     let is_known = matches!(mixing.config.method, Method::Average | Method::Momentum { .. });
     if mixing.own.is_some() || !is_known {
-        let why = "what its peers exchange is no average of models, of which alone this knows";
+        let why = "what its peers exchange is no average of models, and only model averaging can be analysed";
         return Err(wrong(&format!("`{}`: {why}", spec.algorithm.label())));
     }
     let privacy = spec.privacy.as_ref().ok_or_else(|| wrong(&"it has no [privacy] section"))?;
@@ -121,7 +122,7 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     let work = spec.rounds.saturating_mul(mixing.repeats).saturating_mul(nodes as u64);
     if work > MOST_WORK {
         return Err(wrong(&format!(
-            "{work} mixing steps of single peers, at most {MOST_WORK} are looked at"
+            "the run has {work} mixing steps over all peers, but at most {MOST_WORK} can be analysed"
         )));
     }
     if !args.peers.is_empty() {
@@ -145,12 +146,12 @@ pub(crate) fn main(args: &Args) -> Result<(), Failure> {
     if args.json { output::line(learned.json(args.svg.as_deref())) } else { learned.print() }
 }
 
-/// Findings about a run that is planned.
+/// The pairwise privacy report of a planned run.
 struct Learned {
     spec: RunSpec,
     z: f64,
     delta: f64,
-    /// Whether it is known beforehand what arrives when.
+    /// Whether the schedule determines when each message arrives.
     in_step: bool,
     everybody: f64,
     proved: Matrix,
@@ -205,7 +206,7 @@ impl Learned {
                 Ok(())
             }
             None => {
-                output::note("not synchronous, or with deadlines: what arrives when is not known beforehand");
+                output::note("not synchronous, or with deadlines: arrival times are not known beforehand");
                 Ok(())
             }
         }

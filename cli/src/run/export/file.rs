@@ -1,7 +1,8 @@
-//! The head of a model's safetensors file. Written here rather than by the safetensors crate, which takes its metadata
-//! as a hash map and would give equal models different bytes.
+//! Writes the header of a model's safetensors file. The safetensors crate is not used, because it takes
+//! metadata as a hash map and would give equal models different bytes.
 //!
-//! Constants of eight bytes come first, then weights and buffers, then narrower constants: so each is aligned.
+//! To keep every tensor aligned, 8-byte constants come first, then weights and buffers, then narrower
+//! constants.
 
 use proto::{
     digest::Digest,
@@ -11,7 +12,7 @@ use proto::{
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// Tensors of the file in their order.
+/// The header's tensor entries, laid out in file order.
 #[derive(Default)]
 struct Entries {
     map: serde_json::Map<String, serde_json::Value>,
@@ -42,13 +43,13 @@ fn parts(header: &ExportHeader) -> ModelParts {
     ModelParts { tensors: tensors.collect(), ..others }
 }
 
-/// Constants that come before the weights, and those that come after the buffers.
+/// Splits the constants into those before the weights and those after the buffers.
 fn split(constants: &[Constant]) -> (&[Constant], &[Constant]) {
     let is_wide = |constant: &Constant| element_bytes(&constant.element) == Some(8);
     constants.split_at(constants.iter().take_while(|constant| is_wide(constant)).count())
 }
 
-/// The length of the JSON, then the JSON.
+/// Returns the file header: the length of the JSON, followed by the JSON.
 pub(super) fn head(header: &ExportHeader, digest: Digest) -> Result<Vec<u8>, ModelError> {
     let parts = parts(header);
     let mut metadata = BTreeMap::from([
@@ -83,12 +84,12 @@ pub(super) fn head(header: &ExportHeader, digest: Digest) -> Result<Vec<u8>, Mod
     moving.try_for_each(|(name, shape)| entries.add_moving(name, shape))?;
     narrow.iter().try_for_each(|constant| entries.add(constant))?;
     let mut text = serde_json::Value::Object(entries.map).to_string();
-    // The format wants its data aligned to 8 bytes.
+    // The format requires the data to be aligned to 8 bytes.
     text.extend(std::iter::repeat_n(' ', text.len().next_multiple_of(8) - text.len()));
     Ok([&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat())
 }
 
-/// The bytes of the constants that come before the weights, and of those that come after the buffers.
+/// Returns the bytes of the constants before the weights, and of those after the buffers.
 pub(super) fn constants<'a>(header: &ExportHeader, values: &'a [f32]) -> Result<[&'a [u8]; 2], ModelError> {
     let constants = parts(header).file.constants;
     let length = |of: &[Constant]| of.iter().map(Constant::bytes).sum::<Result<usize, ModelError>>();

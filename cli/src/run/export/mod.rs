@@ -1,7 +1,7 @@
-//! `starling run export`: the newest committed model, or an average of it, as a safetensors file.
+//! `starling run export`: writes the latest committed model, or a weight average, as a safetensors file.
 //!
-//! Every chunk and the whole are verified before the file appears; a broken transfer goes on where it
-//! stopped. No engine is needed: the coordinator names the tensors.
+//! Each chunk and each whole vector is verified before the file is created, and an interrupted transfer
+//! resumes where it stopped. The coordinator supplies the tensor names, so no engine is needed.
 
 mod file;
 
@@ -20,26 +20,26 @@ use proto::{
 use serde_json::json;
 use std::{path::Path, time::Duration};
 
-/// A transfer that broke is tried again after this.
+/// Delay before retrying an interrupted transfer.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
-/// Tries one after the other that may move nothing.
+/// Maximum number of consecutive attempts without progress.
 pub(super) const TRIES: u32 = 10;
 
-/// Model that was written.
+/// A description of an exported model.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Exported {
     run: String,
     round: Option<u64>,
     digest: Digest,
     parameters: usize,
-    /// The average that it is; `None`: the model.
+    /// The name of the weight average, or `None` for the model itself.
     average: Option<String>,
-    /// Value that its round reached, if it is the best one.
+    /// The round's metric, if the best model was exported.
     best: Option<v1::BestRound>,
 }
 
 impl Exported {
-    /// Description for `--json`.
+    /// Returns the description for `--json`.
     pub(crate) fn json(&self, file: &Path) -> serde_json::Value {
         json!({
             "run": self.run, "round": self.round, "digest": self.digest, "parameters": self.parameters,
@@ -47,7 +47,7 @@ impl Exported {
         })
     }
 
-    /// Description for people.
+    /// Returns a one-line description.
     pub(crate) fn text(&self, file: &Path) -> String {
         let after = self.round.map_or("initial model".to_owned(), |round| format!("after round {round}"));
         let average = self.average.as_ref().map(|name| format!("{name} average, "));
@@ -65,18 +65,18 @@ impl Exported {
     }
 }
 
-/// Model to export.
+/// Selects which of a run's models to export.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wanted<'a> {
-    /// The run.
+    /// The run's ID or name.
     pub(crate) run: &'a str,
-    /// One of its averages instead of the model.
+    /// The name of a weight average to export instead of the model.
     pub(crate) average: Option<&'a str>,
-    /// The model of its best round instead of the newest.
+    /// Whether to export the best round's model instead of the latest.
     pub(crate) best: bool,
 }
 
-/// Fetches, verifies and writes a run's newest model, or an average of it.
+/// Downloads, verifies and writes the selected model.
 pub(crate) async fn export(
     operator: &mut Operator,
     wanted: Wanted<'_>,
@@ -86,7 +86,7 @@ pub(crate) async fn export(
     let mut tries = 0;
     let whole = loop {
         match whole(operator, wanted).await {
-            // A newer model was committed between two of its vectors.
+            // A newer model was committed between the downloads of two vectors, so start again.
             Err(failure) if failure.code == Code::NotFound && tries < TRIES => tries += 1,
             whole => break whole?,
         }
@@ -99,7 +99,7 @@ pub(crate) async fn export(
     Ok(exported)
 }
 
-/// Every vector of a model's file.
+/// All vectors of a model file.
 struct Whole {
     header: ExportHeader,
     weights: Vec<f32>,
@@ -122,10 +122,10 @@ pub(crate) fn damaged(text: impl std::fmt::Display) -> Failure {
     Failure::new(Code::Data, format!("the model arrived damaged: {text}"))
 }
 
-/// Header and values that have arrived.
+/// A partial download: the header and the values received so far.
 type Arriving = Option<(ExportHeader, Assembler)>;
 
-/// The header and the verified vector: the model, or another one that its header named.
+/// Downloads and verifies the weights, or the vector `other` that the header names. Returns the header too.
 async fn fetch(
     operator: &mut Operator,
     wanted: Wanted<'_>,
@@ -138,7 +138,7 @@ async fn fetch(
         let now = arriving.as_ref().map_or(0, |(_, assembler)| assembler.received());
         fruitless = if now > received { 0 } else { fruitless + 1 };
         received = now;
-        // The first byte tells a wrong address from an interruption.
+        // Only retry once data has arrived. Before that, the address is probably wrong.
         if failure.code != Code::Unavailable || arriving.is_none() || fruitless == TRIES {
             return Err(failure);
         }
@@ -148,7 +148,7 @@ async fn fetch(
     Ok((header, assembler.finish().map_err(damaged)?))
 }
 
-/// One try: all that is missing.
+/// Makes one attempt to download the remaining data.
 async fn receive(
     operator: &mut Operator,
     Wanted { run, average, best }: Wanted<'_>,
@@ -193,7 +193,7 @@ async fn receive(
                     Some(other) => open_other(header, other)?,
                 };
                 let same = known.as_ref().is_some_and(|(_, old)| old.announced() == assembler.announced());
-                // A newer model was committed meanwhile: it comes from its start.
+                // If a newer model was committed in the meantime, the download restarts from the beginning.
                 if !same {
                     *known = Some((header, assembler));
                 }
@@ -206,7 +206,8 @@ async fn receive(
     }
 }
 
-/// Checks that the announced tensors fill the announced vector.
+/// Validates that the header's tensors add up to the announced vector length, and starts assembling the
+/// vector.
 pub(crate) fn open(header: ExportHeader) -> Result<(ExportHeader, Assembler), Failure> {
     let model = header.model.as_ref().ok_or_else(|| damaged("the header names no model"))?;
     let digest = Digest::from_bytes(&model.digest).map_err(damaged)?;
@@ -222,7 +223,7 @@ pub(crate) fn open(header: ExportHeader) -> Result<(ExportHeader, Assembler), Fa
     Ok((header, Assembler::new(length, digest)))
 }
 
-/// Checks that what follows is the vector that was asked for.
+/// Validates that the header announces the requested vector, and starts assembling it.
 fn open_other(header: ExportHeader, other: &VectorRef) -> Result<(ExportHeader, Assembler), Failure> {
     if header.model.as_ref() != Some(other) || other.length > limits::PARAMETERS_MAX {
         return Err(damaged(format!("another vector came instead of `{}`", other.name)));
@@ -231,7 +232,7 @@ fn open_other(header: ExportHeader, other: &VectorRef) -> Result<(ExportHeader, 
     Ok((header, Assembler::growing(other.length as usize, digest)))
 }
 
-/// Describes what is exported, and writes the head of its file.
+/// Returns the description of an export and the header of its file.
 pub(crate) fn describe(header: &ExportHeader, parameters: usize) -> Result<(Exported, Vec<u8>), Failure> {
     let bytes = header.model.as_ref().map(|model| model.digest.as_slice()).unwrap_or_default();
     let digest = Digest::from_bytes(bytes).map_err(damaged)?;

@@ -1,4 +1,4 @@
-//! The file that is written, and transfers from a real coordinator over a line that breaks.
+//! Tests the exported file, and downloads from a real coordinator over an interrupted connection.
 
 use super::*;
 use crate::{client::Target, host::Host};
@@ -70,8 +70,8 @@ fn a_header_that_lies_is_refused() {
     assert!(describe(&twice, 8).unwrap_err().message.contains("fc.bias"));
 }
 
-/// Passes bytes on to `target`, and breaks the first connection after `limit` bytes of answers; counts
-/// those of later ones.
+/// Starts a proxy to `target` that breaks the first connection after `limit` response bytes. `later` counts
+/// the response bytes of later connections.
 async fn breaking(target: SocketAddr, limit: usize, later: Arc<AtomicU64>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

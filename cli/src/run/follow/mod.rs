@@ -1,7 +1,7 @@
-//! Following a run's event log across broken connections: every event once, in order.
+//! Follows a run's event log across reconnections, delivering every event once and in order.
 //!
-//! The log is numbered without gaps, so that a new connection goes on at the first number that was
-//! not seen; what arrives twice is dropped, and a gap is an error rather than a silent loss.
+//! Events are numbered consecutively, so a new connection resumes at the first unseen number. Duplicates are
+//! dropped, and a missing number is an error.
 
 use crate::{
     client::{Operator, Target},
@@ -12,7 +12,7 @@ use serde_json::Value;
 use std::time::{Duration, Instant};
 use tonic::Code as Grpc;
 
-/// The coordinator may be away for so long (a restart, a new address of a name) before it is given up.
+/// How long to keep reconnecting, for example during a coordinator restart or a DNS change.
 const PATIENCE: Duration = Duration::from_mins(2);
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -22,16 +22,16 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Logged {
     /// Position in the log.
     pub(crate) sequence: u64,
-    /// Milliseconds since 1970.
+    /// Time of the event in Unix milliseconds.
     pub(crate) time_ms: u64,
-    /// The event as it came.
+    /// The event's raw JSON.
     pub(crate) body: Value,
-    /// The event, if this version knows its kind.
+    /// The parsed event, if this version knows its kind.
     pub(crate) event: Option<RunEvent>,
 }
 
 impl Logged {
-    /// Reads an event from the wire; a body of an unknown kind is kept as it is.
+    /// Parses an event from the wire. The body of an unknown kind is kept as raw JSON.
     pub(crate) fn new(event: &v1::Event) -> Self {
         let body = serde_json::from_str(&event.body).unwrap_or_else(|_| Value::from(event.body.as_str()));
         Self {
@@ -42,7 +42,7 @@ impl Logged {
         }
     }
 
-    /// One object: sequence, time_ms, and the event's own keys.
+    /// Returns one JSON object with `sequence`, `time_ms` and the event's fields.
     pub(crate) fn json(&self) -> Value {
         let mut all = match &self.body {
             Value::Object(map) => map.clone(),
@@ -54,18 +54,18 @@ impl Logged {
     }
 }
 
-/// Notice to a follower.
+/// A notification passed to the callback that follows a run.
 #[derive(Debug)]
 pub(crate) enum RunNotice<'a> {
     /// The next event.
     Event(&'a Logged),
-    /// The connection broke, for this reason; it will be tried again.
+    /// The connection was lost for the given reason and will be retried.
     Lost(&'a str),
-    /// The connection is back.
+    /// The connection was restored.
     Back,
 }
 
-/// Shows every event from `from` on to `each`, until the run has ended; returns the last event.
+/// Passes each event, starting at `from`, to `each` until the run ends. Returns the final event.
 pub(crate) async fn follow(
     target: &Target,
     run: &str,
@@ -88,7 +88,7 @@ pub(crate) async fn follow(
                     Heard::Broken(why) => Failure::new(Code::Unavailable, why),
                 }
             }
-            // The first attempt tells a wrong address from an interruption.
+            // Do not retry if the first attempt fails, because the address is probably wrong.
             Err(failure) if failure.code != Code::Unavailable || (lost.is_none() && next == from) => {
                 return Err(failure);
             }
@@ -111,7 +111,7 @@ enum Heard {
     Broken(String),
 }
 
-/// One connection's part of the log.
+/// Streams events over one connection until the run ends or the connection breaks.
 async fn listen(
     operator: &mut Operator,
     run: &str,
@@ -130,7 +130,7 @@ async fn listen(
     loop {
         let event = match stream.message().await {
             Ok(Some(event)) => event,
-            // After an end the coordinator closes the stream, unless the run goes on.
+            // The coordinator closes the stream after a final event, unless the run was resumed.
             Ok(None) | Err(_) if last.is_some() => break,
             Ok(None) => return Ok(Heard::Broken("the coordinator closed the stream".into())),
             Err(status) if is_interruption(status.code()) => {
@@ -153,8 +153,8 @@ async fn listen(
     Ok(last.map_or_else(|| Heard::Broken(String::new()), Heard::Last))
 }
 
-/// End of a run as its log tells it, with one more event. Late updates are still answered, and noted, after an end;
-/// only a run that goes on has none.
+/// Updates the run's final event with the next logged event. Late updates can still be logged after the end,
+/// so only extending or resuming the run clears it.
 fn end_after(end: Option<RunEvent>, event: Option<RunEvent>) -> Option<RunEvent> {
     match event {
         Some(event) if event.is_last() => Some(event),
@@ -163,7 +163,7 @@ fn end_after(end: Option<RunEvent>, event: Option<RunEvent>) -> Option<RunEvent>
     }
 }
 
-/// Whether the connection rather than the request is at fault.
+/// Returns true if the status indicates a connection failure rather than a bad request.
 fn is_interruption(code: Grpc) -> bool {
     matches!(
         code,
@@ -176,7 +176,7 @@ fn is_interruption(code: Grpc) -> bool {
     )
 }
 
-/// Success for a finished run, the reason for any other end.
+/// Converts a run's final event into the command's result. Only a finished run is a success.
 pub(crate) fn verdict(run: &str, last: &RunEvent) -> Result<(), Failure> {
     match last {
         RunEvent::Cancelled {} => Err(Failure::new(Code::Failed, format!("run {run} was cancelled"))),
@@ -191,14 +191,15 @@ pub(crate) fn verdict(run: &str, last: &RunEvent) -> Result<(), Failure> {
     }
 }
 
-/// Advice after a failure, unless the reason gives it.
+/// Returns advice on continuing after a failure, unless `reason` already contains some.
 fn way_on(run: &str, reason: &str) -> String {
     if reason.contains("`starling run ") {
         return String::new();
     }
     format!(
-        "; if the run file is at fault, change it and begin with this run's model: `starling run submit FILE --from \
-         {run}`; if something else was and is mended, `starling run resume {run}` goes on after the last round"
+        "; if the run file is at fault, change it and start from this run's model: `starling run submit \
+         FILE --from \
+         {run}`; otherwise fix the cause, and `starling run resume {run}` continues after the last round"
     )
 }
 

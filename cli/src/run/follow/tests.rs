@@ -1,4 +1,4 @@
-//! The log in words, and across a restart of a real coordinator.
+//! Tests event formatting, and following a log across a restart of a real coordinator.
 
 use super::*;
 use crate::host::Host;
@@ -46,7 +46,7 @@ fn what_is_noted_after_the_end_does_not_undo_it() {
 
 type Serving = tokio::task::JoinHandle<Result<(), ::coordinator::ServeError>>;
 
-/// A coordinator on an address, until the token is cancelled.
+/// Starts a coordinator that serves until `stop` is cancelled.
 async fn serve(folder: &Path, address: SocketAddr, stop: CancellationToken) -> (SocketAddr, Serving) {
     let config = ::coordinator::Config { data_dir: folder.to_owned(), ..::coordinator::Config::default() };
     let host = Arc::new(Host::new(BTreeMap::new(), BTreeMap::new(), 1));

@@ -1,6 +1,8 @@
-//! Observer's view of a run, from the answers of peers: a value that is told who said what and when, and says
-//! whom to ask next. It believes each peer about itself; about others it believes what it must to find them,
-//! and shows what they say of each other as their word.
+//! The observer's view of a run: a pure state machine that records status replies and selects the peers to
+//! poll next.
+//!
+//! Each peer is trusted about itself. Its reports about other peers are used to discover them, and are
+//! otherwise shown as that peer's claims.
 
 use page::peers::{Peer, Peers, Said, State};
 use proto::{
@@ -13,40 +15,41 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// Peers that are kept in sight; inventing more changes nothing.
+/// Maximum number of tracked peers, which limits the effect of fabricated members.
 const MOST: usize = 1_024;
-/// Looks from one question to peers that have left to the next: they may come back.
+/// Departed peers are polled once in this many polls, because they may return.
 const SELDOM: u64 = 10;
-/// Characters of what a peer may say in words.
+/// Maximum length of text from a peer, in characters.
 const WORDS: usize = 120;
 
-/// Address of a peer to ask.
+/// The address of a peer to poll.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PeerAddress {
     /// HOST:PORT.
     pub(super) address: String,
-    /// Name that the certificate there must show; `None`: any peer's.
+    /// The name that the peer's certificate must have. `None` accepts any peer.
     pub(super) name: Option<String>,
 }
 
-/// Facts known of a peer.
+/// The observer's knowledge of one peer.
 #[derive(Debug, Clone, Default)]
 struct Known {
-    /// Address that it gave itself or, until it did, that others gave.
+    /// The address that the peer reported or, until it responds, the address that others reported.
     address: String,
-    /// Latest incarnation that anybody tells of, and whether that one is gone for ever.
+    /// The latest incarnation that any peer reported. `gone` is true if that incarnation has left
+    /// permanently.
     incarnation: u64,
     gone: bool,
     said: Said,
-    /// Milliseconds since 1970.
+    /// Time of the last reply, in Unix milliseconds.
     heard: Option<u64>,
     answers: bool,
     trouble: Option<String>,
-    /// Peers of which it says that they cannot be reached or are gone, in which life.
+    /// The peers that this peer reports as unreachable or gone, with their incarnations.
     misses: BTreeMap<String, u64>,
 }
 
-/// View of all peers of a run, by their own words.
+/// The state of all peers of a run, built from their status replies.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PeerView {
     bootstrap: Vec<PeerAddress>,
@@ -58,23 +61,23 @@ pub(super) struct PeerView {
 }
 
 impl PeerView {
-    /// Knows some addresses and nobody.
+    /// Creates a view that knows only the bootstrap addresses.
     pub(super) fn new(bootstrap: &[String]) -> Self {
         let place = |address: &String| PeerAddress { address: address.clone(), name: None };
         Self { bootstrap: bootstrap.iter().map(place).collect(), ..Self::default() }
     }
 
-    /// A new look: the addresses that any peer may be at.
+    /// Starts a poll and returns the bootstrap addresses to query.
     pub(super) fn begin(&mut self, now_ms: u64) -> Vec<PeerAddress> {
         self.looks += 1;
         self.now = now_ms;
         self.ignored.clear();
-        // Once everybody is known, only who answers nowhere is looked for at the first addresses.
+        // While known peers respond, query the bootstrap addresses only occasionally.
         let lost = self.peers.values().all(|known| !known.answers);
         if lost || self.looks.is_multiple_of(SELDOM) { self.bootstrap.clone() } else { Vec::new() }
     }
 
-    /// The peers to ask at this look.
+    /// Returns the known peers to query in this poll.
     pub(super) fn members(&self) -> Vec<PeerAddress> {
         let due = |known: &&Known| {
             !known.address.is_empty() && (!known.gone || known.answers || self.looks.is_multiple_of(SELDOM))
@@ -86,10 +89,10 @@ impl PeerView {
         self.peers.iter().filter(|(_, known)| due(known)).map(place).collect()
     }
 
-    /// Notes the answer of a peer.
+    /// Records a peer's status reply.
     pub(super) fn heard(&mut self, from: &PeerAddress, reply: &PeerStatusReply) {
         let Some(name) = &from.name else {
-            // Whoever that is will be asked by its name.
+            // This reply came from a bootstrap address. Its sender is queried again by name.
             for member in &reply.members {
                 self.learn(member, None);
             }
@@ -99,7 +102,7 @@ impl PeerView {
             return self.silent(from, &format!("it calls itself `{}`", words(&reply.name)));
         }
         if self.run.as_ref().is_some_and(|run| *run != reply.run) {
-            return self.silent(from, &format!("it is of another run, `{}`", words(&reply.run)));
+            return self.silent(from, &format!("it belongs to another run, `{}`", words(&reply.run)));
         }
         self.run.get_or_insert_with(|| words(&reply.run));
         for member in &reply.members {
@@ -111,13 +114,13 @@ impl PeerView {
         known.misses = misses;
         known.said = said(reply);
         if let Some(member) = reply.member {
-            // It knows its own life better than anybody.
+            // A peer is the authority on its own incarnation.
             (known.incarnation, known.gone) = (member.incarnation, reply.phase == "over");
         }
         (known.heard, known.answers, known.trouble) = (Some(self.now), true, None);
     }
 
-    /// Notes that a peer did not answer, or not as it must.
+    /// Records that a peer did not respond or sent an invalid reply.
     pub(super) fn silent(&mut self, from: &PeerAddress, why: &str) {
         let Some(known) = from.name.as_ref().and_then(|name| self.peers.get_mut(name)) else { return };
         known.answers = false;
@@ -125,10 +128,10 @@ impl PeerView {
         known.trouble = Some(words(why));
     }
 
-    /// Takes in what `by` says of a member; `None`: somebody who is not known by name.
+    /// Merges the report of peer `by` about a member. `by` is `None` for a bootstrap address.
     fn learn(&mut self, member: &PeerSummary, by: Option<&String>) {
         let name = &member.name;
-        // A peer that does not know a name yet tells of an id.
+        // A peer reports a member's ID in place of its name until it learns the name.
         if member.member.is_some_and(|of| *name == format!("{:016x}", of.id)) {
             return;
         }
@@ -140,7 +143,7 @@ impl PeerView {
             return;
         }
         let known = self.peers.entry(name.clone()).or_default();
-        // Whoever answers speaks for itself.
+        // Ignore second-hand reports about a peer that responds itself.
         if known.answers && by != Some(name) {
             return;
         }
@@ -154,7 +157,7 @@ impl PeerView {
         }
     }
 
-    /// State of the run's peers.
+    /// Returns a snapshot of the run's peers.
     pub(super) fn peers(&self) -> Peers {
         let peer = |(name, known): (&String, &Known)| {
             let misses =
@@ -191,7 +194,7 @@ fn life(member: &PeerSummary) -> u64 {
     member.member.map_or(0, |member| member.incarnation)
 }
 
-/// Text of a stranger for a terminal: no control characters, and not too much of it.
+/// Removes control characters from untrusted text and truncates it for display.
 fn words(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(WORDS).collect()
 }

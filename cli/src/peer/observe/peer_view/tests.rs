@@ -1,4 +1,4 @@
-//! An observer's memory against peers that answer, die, come back, lie and babble.
+//! Tests the observer's view with peers that respond, die, return, lie or send garbage.
 
 use super::*;
 use proto::v1::PeerMember;
@@ -43,7 +43,7 @@ fn at(name: &str) -> PeerAddress {
     PeerAddress { address: format!("{name}:1"), name: Some(name.into()) }
 }
 
-/// Three peers who know each other, after the first look.
+/// Returns the view after the first poll of three peers that know each other.
 fn three() -> PeerView {
     let mut view = PeerView::new(&["first:1".into()]);
     let first = view.begin(1_000);
@@ -96,7 +96,7 @@ fn who_dies_is_suspect_then_gone_and_may_come_back() {
     view.begin(4_500);
     view.heard(&at("a"), &reply("a", vec![member("a", 1), dead("c", 1)]));
     assert_eq!(state(&view, "c"), State::Left);
-    // It has left for ever, whoever has not heard of it yet.
+    // The peer has left permanently, even if another peer has not noticed yet.
     view.heard(&at("b"), &reply("b", vec![member("b", 1), member("c", 1)]));
     assert_eq!(state(&view, "c"), State::Left);
     assert!(!view.members().contains(&at("c")), "asked now and then only");
@@ -112,7 +112,7 @@ fn who_answers_here_but_not_there_is_suspect() {
     let mut view = three();
     view.heard(&at("a"), &reply("a", vec![member("a", 1), unreachable("b", 1)]));
     assert_eq!(state(&view, "b"), State::Suspect);
-    // Whoever does not answer accuses nobody.
+    // The suspicions of an unresponsive peer are dropped.
     view.silent(&at("a"), "");
     assert_eq!(state(&view, "b"), State::Alive);
 }
@@ -120,14 +120,14 @@ fn who_answers_here_but_not_there_is_suspect() {
 #[test]
 fn a_peer_is_believed_about_itself_alone() {
     let mut view = three();
-    // A peer knows better than others in which life it is.
+    // A peer's own incarnation overrides reports from others.
     view.heard(&at("a"), &reply("a", vec![member("a", 1), dead("b", 99)]));
     view.heard(&at("b"), &reply("b", vec![member("b", 1)]));
     let b = view.peers().peers[1].clone();
     assert_eq!((b.state, b.incarnation, b.suspected_by), (State::Suspect, 1, vec!["a".to_owned()]));
     view.heard(&at("a"), &reply("a", vec![member("a", 1)]));
     assert_eq!(state(&view, "b"), State::Alive);
-    // A peer knows better than others where it is.
+    // A peer's own address overrides reports from others.
     let mut moved = member("b", 1);
     moved.address = "elsewhere:1".into();
     view.heard(&at("a"), &reply("a", vec![member("a", 1), moved.clone()]));
@@ -136,7 +136,7 @@ fn a_peer_is_believed_about_itself_alone() {
     view.heard(&at("a"), &reply("a", vec![member("a", 1), moved]));
     let elsewhere = PeerAddress { address: "elsewhere:1".into(), name: Some("b".into()) };
     assert!(view.members().contains(&elsewhere), "it does not answer: perhaps it moved");
-    // A peer that answers as somebody else, or of another run, has not answered.
+    // A reply with the wrong name or run counts as no reply.
     view.heard(&at("a"), &reply("b", vec![member("b", 1)]));
     assert_eq!(state(&view, "a"), State::Suspect);
     let other = PeerStatusReply { run: "other".into(), ..reply("c", vec![member("c", 1)]) };

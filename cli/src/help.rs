@@ -1,0 +1,261 @@
+//! Additions to the derived clap definitions: usage examples, and the `--out` and `--to` aliases.
+
+use clap::{Arg, Command};
+
+/// Usage examples by command path. `cli/tests/all/help.rs` parses each one with the real parser.
+///
+/// Keep a line under 100 characters, or clap wraps it and it can no longer be copied.
+const EXAMPLES: &str = "
+[]
+starling demo
+starling simulate run.toml --clients 100
+starling run submit run.toml --watch
+[demo]
+starling demo
+starling demo --workers 8 --alpha 0.1 --algorithm scaffold
+starling demo --data patients.csv --read label=ill --out results
+starling demo --mode decentralised --workers 8 --topology ring --algorithm dfedavg
+[coordinator]
+starling coordinator --config coordinator.toml
+starling coordinator --config coordinator.toml --page 127.0.0.1:7080 --log-format json
+[worker]
+starling worker --config worker.toml
+starling worker --config worker.toml --name hospital-a --coordinator https://fl.example.org:7077
+starling worker list
+[worker devices]
+starling worker devices
+[worker list]
+starling worker list --identity ca/operator.pem
+starling worker list --json
+[worker history]
+starling worker history --config worker.toml --run ward-1
+[worker release]
+starling worker release hospital-a
+[worker pending]
+starling worker pending --config worker.toml
+[worker approve]
+starling worker approve REQUEST_ID --config worker.toml
+[worker refuse]
+starling worker refuse ward-1 --config worker.toml
+[worker secret]
+starling worker secret
+[worker fingerprint]
+starling worker fingerprint --config worker.toml
+starling worker fingerprint --config worker.toml --secret --json
+[worker trust]
+starling worker trust hospital-b --config worker.toml
+[relay]
+starling relay --config relay.toml
+[peer]
+starling peer --config peer.toml --run run.toml
+starling peer status --peer 127.0.0.1:7079 --identity ca/operator.pem
+[peer status]
+starling peer status --peer 127.0.0.1:7079 --identity ca/operator.pem
+[peer observe]
+starling peer observe --identity observer.pem --page 127.0.0.1:7080
+starling peer observe --identity observer.pem --once --json
+[peer export]
+starling peer export --identity ca/operator.pem --out model.safetensors
+[peer consensus]
+starling peer consensus --identity ca/operator.pem --out model.safetensors
+[peer leave]
+starling peer leave --peer 127.0.0.1:7079 --identity ca/operator.pem
+[run]
+starling run submit run.toml --watch
+starling run list
+starling run export ward-1 --out model.safetensors
+[run submit]
+starling run submit run.toml --watch
+starling run submit run.toml --weights pretrained.safetensors
+starling run submit run.toml --from ward-1 --signing-key signing.key
+[run sign]
+starling run sign ward-1 run.toml --signing-key signing.key
+[run key]
+starling run key create --out signing.key
+[run key create]
+starling run key create --out signing.key
+[run key show]
+starling run key show signing.key
+[run list]
+starling run list --coordinator https://fl.example.org:7077 --identity ca/operator.pem
+starling run list --json
+[run show]
+starling run show ward-1
+[run watch]
+starling run watch ward-1
+starling run watch ward-1 --json > events.jsonl
+[run pause]
+starling run pause ward-1
+[run resume]
+starling run resume ward-1
+[run cancel]
+starling run cancel ward-1
+[run extend]
+starling run extend ward-1 --rounds 20
+[run forget]
+starling run forget ward-1 --worker hospital-a --dry-run
+starling run forget ward-1 --worker hospital-a --yes --watch
+[run export]
+starling run export ward-1 --out model.safetensors
+starling run export ward-1 --best --out best.safetensors
+[run plot]
+starling run plot ward-1 --out progress.svg
+[rule]
+starling rule list
+starling rule check my_algorithm.py:MyAlgorithm
+[rule list]
+starling rule list
+starling rule list --json
+[rule show]
+starling rule show my_algorithm.py:MyAlgorithm
+starling rule show --run ward-1
+[rule check]
+starling rule check my_algorithm.py:MyAlgorithm
+[rule rust]
+starling rule rust my_algorithm.py:MyAlgorithm > my_algorithm.rs
+[rule allow]
+starling rule allow $DIGEST --config worker.toml
+[ca]
+starling ca init --dir ca
+starling ca peer --dir ca --name peer-1 --out peer-1.pem
+[ca init]
+starling ca init --dir ca --name hospitals
+[ca peer]
+starling ca peer --dir ca --name peer-1 --out peer-1.pem
+[ca operator]
+starling ca operator --dir ca --name alice --out alice.pem
+[ca observer]
+starling ca observer --dir ca --name prometheus --out observer.pem --days 90
+[ca revoke]
+starling ca revoke --dir ca --name peer-3 --tell 127.0.0.1:7079
+[token]
+starling token create --name hospital-a
+[token create]
+starling token create --name hospital-a
+starling token create --name 'edge-*' --uses 500 --valid 7d
+starling token create --role operator --name alice
+[identity]
+starling identity list
+starling identity revoke worker hospital-a
+[identity list]
+starling identity list
+[identity revoke]
+starling identity revoke worker hospital-a
+[identity enrol]
+starling identity enrol --token $TOKEN --coordinator https://fl.example.org:7077 --out alice.pem
+[identity renew]
+starling identity renew --identity observer.pem
+[identity show]
+starling identity show ca/operator.pem
+[audit]
+starling audit
+starling audit --from 100 --json
+[backup]
+starling backup --out /backups/starling
+[topology]
+starling topology list
+starling topology report --kind ring --n 16
+[topology list]
+starling topology list
+[topology report]
+starling topology report --kind ring --n 16 --svg ring.svg
+starling topology report --edges edges.txt --mode push
+[privacy]
+starling privacy epsilon --noise-multiplier 1.1 --rounds 100 --delta 1e-5
+starling privacy ledger show
+[privacy epsilon]
+starling privacy epsilon --noise-multiplier 1.1 --rounds 100 --delta 1e-5 --sampling-rate 0.01
+[privacy delta]
+starling privacy delta --noise-multiplier 1.1 --rounds 100 --epsilon 2 --sampling-rate 0.01
+[privacy noise]
+starling privacy noise --epsilon 2 --delta 1e-5 --rounds 100 --sampling-rate 0.01
+[privacy rounds]
+starling privacy rounds --epsilon 2 --delta 1e-5 --noise-multiplier 1.1 --sampling-rate 0.01
+[privacy curve]
+starling privacy curve --noise-multiplier 5 --rounds 100 --delta 1e-5 --out privacy.svg
+[privacy pairwise]
+starling privacy pairwise run.toml --svg pairwise.svg
+starling privacy pairwise run.toml --peers peer-1 peer-2 peer-3
+[privacy verify]
+starling privacy verify ledger.jsonl --claimed 2
+[privacy audit]
+starling privacy audit --noise-multiplier 1
+starling privacy audit --noise-multiplier 1 --mutation half-noise
+[privacy ledger]
+starling privacy ledger show
+[privacy ledger show]
+starling privacy ledger show
+starling privacy ledger show ward --state-dir state
+[privacy ledger export]
+starling privacy ledger export ward --out ledger.jsonl
+[privacy ledger reset]
+starling privacy ledger reset ward --reason 'all records were replaced'
+[privacy release]
+starling privacy release --data ward.csv --state-dir state --name n --what records --deviation 10
+[doctor]
+starling doctor --coordinator-config coordinator.toml
+starling doctor --worker-config worker.toml
+starling doctor --coordinator https://fl.example.org:7077 --identity ca/operator.pem
+[simulate]
+starling simulate run.toml --clients 100
+starling simulate run.toml --data mnist --set algorithm.kind=fedavg,scaffold --seeds 0..3
+starling simulate run.toml --model 'python client.py' --processes 2 --out results
+[compare]
+starling compare results --target 0.8
+starling compare results --against fedavg --format markdown --plot comparison.svg
+[evaluate]
+starling evaluate --model model.safetensors --run run.toml --data test.csv
+[predict]
+starling predict model.safetensors --data new.csv --out predictions.csv
+starling predict model.safetensors --data images --json
+[provider]
+starling provider model.safetensors --listen 127.0.0.1:7090
+[schema]
+starling schema ward.csv --tell site-a.json
+starling schema site-a.json site-b.json >> run.toml
+starling schema ward.csv --template >> run.toml
+[data]
+starling data ward.csv --read label=ill
+starling data images --size 64 --json
+[bench]
+starling bench round --workers 2,10 --parameters 1M
+starling bench aggregate --json
+starling bench train --models lenet --against-torch
+[health]
+starling health 127.0.0.1:7082
+[completions]
+starling completions bash > ~/.local/share/bash-completion/completions/starling
+[man]
+starling man man-pages
+";
+
+/// Adds the examples and output aliases to `command` and all its subcommands. `path` is empty for the root.
+pub(crate) fn extend(mut command: Command, path: &str) -> Command {
+    if let Some(examples) = examples(path) {
+        if let Some(rest) = command.get_after_long_help() {
+            let long = format!("{examples}\n\n{rest}");
+            command = command.after_long_help(long);
+        }
+        command = command.after_help(examples);
+    }
+    command.mut_args(with_output_alias).mut_subcommands(|subcommand| {
+        let path = format!("{path} {}", subcommand.get_name());
+        extend(subcommand, path.trim_start())
+    })
+}
+
+/// Returns the "Examples:" section of a command, if it has one.
+fn examples(path: &str) -> Option<String> {
+    let (_, rest) = EXAMPLES.split_once(&format!("\n[{path}]\n"))?;
+    let lines: Vec<&str> = rest.lines().take_while(|line| !line.starts_with('[')).collect();
+    Some(format!("Examples:\n  {}", lines.join("\n  ")))
+}
+
+/// Makes `--out` and `--to` interchangeable.
+fn with_output_alias(arg: Arg) -> Arg {
+    match arg.get_long() {
+        Some("out") => arg.visible_alias("to"),
+        Some("to") => arg.visible_alias("out"),
+        _ => arg,
+    }
+}

@@ -1,0 +1,269 @@
+//! Tests the help texts, the `--json` output of local commands, and the generated reference pages.
+
+use clap::{Arg, Command};
+use serde_json::Value;
+use std::{fmt::Write, fs, path::Path, process};
+
+/// Returns every command with its path, such as `starling run list`, parents first.
+fn commands() -> Vec<(String, Command)> {
+    fn visit(path: &str, command: &Command, all: &mut Vec<(String, Command)>) {
+        all.push((path.to_owned(), command.clone()));
+        for child in command.get_subcommands().filter(|child| child.get_name() != "help") {
+            visit(&format!("{path} {}", child.get_name()), child, all);
+        }
+    }
+    let mut root = starling::command();
+    root.build();
+    let mut all = Vec::new();
+    visit("starling", &root, &mut all);
+    all
+}
+
+fn examples(command: &Command) -> Vec<String> {
+    let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let lines = text.strip_prefix("Examples:\n").unwrap_or_default().lines();
+    lines.map(|line| line.trim().to_owned()).collect()
+}
+
+fn description(command: &Command) -> String {
+    command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default()
+}
+
+/// Splits an example into arguments as a shell would, with sample values for its variables.
+fn arguments(example: &str) -> Vec<String> {
+    let token = identity::Token::create(identity::Fingerprint::of(b"an authority")).text();
+    let line = example.split(" >").next().unwrap();
+    let line = line.replace("$TOKEN", &token).replace("$DIGEST", &"ab".repeat(32));
+    let mut words = Vec::new();
+    for (index, part) in line.split('\'').enumerate() {
+        if index % 2 == 1 {
+            words.push(part.to_owned());
+        } else {
+            words.extend(part.split_whitespace().map(str::to_owned));
+        }
+    }
+    words
+}
+
+/// Runs the binary in `folder` and returns its standard output.
+fn run(folder: &Path, line: &str) -> String {
+    let mut command = process::Command::new(env!("CARGO_BIN_EXE_starling"));
+    let output = command.args(line.split(' ')).current_dir(folder).output().unwrap();
+    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs a command with `--json`, and checks that its help names every field of the output.
+fn run_json(folder: &Path, name: &str, flags: &str) -> Vec<Value> {
+    let (_, command) = commands().into_iter().find(|(path, _)| *path == format!("starling {name}")).unwrap();
+    let help = description(&command);
+    let (_, fields) = help.split_once("JSON fields").unwrap();
+    let fields: Vec<&str> = fields.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+    let printed = run(folder, format!("{name} --json {flags}").trim_end());
+    let objects: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert!(!objects.is_empty(), "{name} printed nothing");
+    for key in objects.iter().flat_map(|object| object.as_object().unwrap().keys()) {
+        assert!(fields.contains(&key.as_str()), "`{name} --help` does not list `{key}`");
+    }
+    objects
+}
+
+#[test]
+fn every_example_parses() {
+    for (path, command) in commands() {
+        for example in examples(&command) {
+            assert!(example.starts_with(&path), "`{example}` is not an example of `{path}`");
+            assert!(example.len() < 100, "clap would wrap `{example}`");
+            if let Err(error) = starling::command().try_get_matches_from(arguments(&example)) {
+                panic!("{example}: {error}");
+            }
+        }
+    }
+}
+
+#[test]
+fn common_commands_have_examples() {
+    for (path, mut command) in commands() {
+        if !path.starts_with("starling bench ") && path != "starling privacy long-run" {
+            let help = command.render_long_help().to_string();
+            assert!(help.contains("Examples:\n  starling"), "add `{path}` to cli/src/help.rs");
+        }
+    }
+}
+
+#[test]
+fn out_and_to_are_interchangeable() {
+    let mut seen = 0;
+    for (path, command) in commands() {
+        for arg in command.get_arguments() {
+            let names = arg.get_long_and_visible_aliases().unwrap_or_default();
+            assert_eq!(names.contains(&"out"), names.contains(&"to"), "{path}: {names:?}");
+            seen += usize::from(names.contains(&"out"));
+        }
+    }
+    assert!(seen >= 15, "{seen} output flags");
+}
+
+#[test]
+fn commands_that_print_a_result_have_json_and_list_its_fields() {
+    // Daemons, and commands whose output is code or a set of files.
+    let exempt = ["coordinator", "relay", "provider", "completions", "man", "rule rust"];
+    for (path, command) in commands().into_iter().filter(|(_, command)| !command.has_subcommands()) {
+        if !exempt.contains(&path.trim_start_matches("starling ")) {
+            assert!(command.get_arguments().any(|arg| arg.get_long() == Some("json")), "{path}: no --json");
+            assert!(description(&command).contains("JSON fields"), "{path}: no list of JSON fields");
+        }
+    }
+}
+
+#[test]
+fn local_commands_print_the_json_fields_in_their_help() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let secret = run_json(folder, "worker secret", "").remove(0)["secret"].clone();
+    let config = format!("name = \"w1\"\nstate_dir = \"state\"\n[secure]\nsecret = {secret}\n");
+    fs::write(folder.join("worker.toml"), config).unwrap();
+    for (flags, kind) in [("--config worker.toml", "key"), ("--config worker.toml --secret", "secret")] {
+        let found = run_json(folder, "worker fingerprint", flags).remove(0);
+        assert_eq!(found["kind"], kind);
+        assert_eq!(found["fingerprint"], run(folder, &format!("worker fingerprint {flags}")).trim());
+    }
+    let allow = format!("{} --config worker.toml", "ab".repeat(32));
+    assert_eq!(run_json(folder, "rule allow", &allow)[0]["changed"], true);
+    assert_eq!(run_json(folder, "rule allow", &allow)[0]["changed"], false);
+    run_json(folder, "rule list", "");
+    run_json(folder, "topology list", "");
+    run_json(folder, "bench aggregate", "--parameters 1k --repeats 1");
+    run_json(folder, "ca init", "--dir ca");
+    run_json(folder, "ca peer", "--dir ca --name p --out p.pem");
+    run_json(folder, "identity show", "p.pem");
+    run_json(folder, "privacy epsilon", "--noise-multiplier 5 --rounds 2 --delta 1e-5");
+}
+
+#[test]
+fn json_predictions_match_the_table() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let mut table = "x,label\n".to_owned();
+    for row in 0..60 {
+        writeln!(table, "{row}.5,{}", if row < 30 { "low" } else { "high" }).unwrap();
+    }
+    fs::write(folder.join("rows.csv"), table).unwrap();
+    run(folder, "demo --data rows.csv --workers 2 --rounds 1 --partition iid --to demo --json");
+    let flags = "demo/model.safetensors --data rows.csv";
+    let objects = run_json(folder, "predict", flags);
+    let printed = run(folder, &format!("predict {flags}"));
+    let rows: Vec<Vec<&str>> = printed.lines().map(|line| line.split(',').collect()).collect();
+    assert_eq!((objects.len(), rows.len()), (60, 61));
+    let column = |name: &str| rows[0].iter().position(|cell| *cell == name).unwrap();
+    for (index, (object, row)) in objects.iter().zip(&rows[1..]).enumerate() {
+        assert_eq!(object["row"], index);
+        assert_eq!(object["prediction"], row[column("prediction")]);
+        let probability = object["probabilities"]["low"].as_f64().unwrap();
+        assert_eq!(format!("{probability:.6}"), row[column("p(low)")]);
+    }
+    run(folder, &format!("predict {flags} --json --to out.jsonl"));
+    assert_eq!(fs::read_to_string(folder.join("out.jsonl")).unwrap().lines().count(), 60);
+}
+
+/// Checks that a page equals `generate` of its current text, or rewrites it if `STARLING_UPDATE_DOCS` is set.
+fn check_page(page: &str, generate: impl FnOnce(&str) -> String) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
+    let current = fs::read_to_string(&path).unwrap_or_default();
+    let expected = generate(&current);
+    if std::env::var_os("STARLING_UPDATE_DOCS").is_some() {
+        fs::write(path, expected).unwrap();
+    } else {
+        assert!(current == expected, "{page} is stale; run `STARLING_UPDATE_DOCS=1 cargo test reference`");
+    }
+}
+
+/// Escapes Markdown syntax outside code spans.
+fn escape(text: &str) -> String {
+    let escape_part = |(index, part): (usize, &str)| {
+        if index % 2 == 1 { part.to_owned() } else { part.replace('*', "\\*").replace('<', "&lt;") }
+    };
+    text.split('`').enumerate().map(escape_part).collect::<Vec<_>>().join("`")
+}
+
+/// Renders an argument as a Markdown list item.
+fn render_argument(arg: &Arg) -> String {
+    let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    let mut item = format!("* `{arg}`: {}.", escape(help.trim_end_matches('.')));
+    for alias in arg.get_visible_aliases().unwrap_or_default() {
+        write!(item, " Alias: `--{alias}`.").unwrap();
+    }
+    if !arg.get_action().takes_values() {
+        return item;
+    }
+    let defaults: Vec<_> = arg.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+    if !defaults.concat().is_empty() {
+        write!(item, " Default: `{}`.", defaults.join(",")).unwrap();
+    }
+    if let Some(variable) = arg.get_env() {
+        write!(item, " Environment: `{}`.", variable.display()).unwrap();
+    }
+    for value in arg.get_possible_values() {
+        let help = value.get_help().map(|help| format!(": {}", escape(&help.to_string())));
+        write!(item, "\n  * `{}`{}", value.get_name(), help.unwrap_or_default()).unwrap();
+    }
+    item
+}
+
+/// Renders a command as a section of the reference.
+fn render_command(path: &str, command: &mut Command) -> String {
+    let level = if path.split(' ').count() > 2 { "###" } else { "##" };
+    let mut blocks = vec![
+        format!("{level} {path}"),
+        format!("{}.", escape(description(command).trim_end_matches('.'))),
+        format!("```text\n{}\n```", command.render_usage()),
+    ];
+    let link = |child: &Command| {
+        let name = child.get_name();
+        let summary = escape(&child.get_about().map(ToString::to_string).unwrap_or_default());
+        format!("* [`{name}`](#{}-{name}): {summary}.", path.replace(' ', "-"))
+    };
+    let children: Vec<_> =
+        command.get_subcommands().filter(|child| child.get_name() != "help").map(link).collect();
+    let shown = command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help");
+    let arguments: Vec<_> = shown.map(render_argument).collect();
+    for (title, items) in [("Commands", children), ("Arguments", arguments)] {
+        if !items.is_empty() {
+            blocks.push(format!("{title}:\n\n{}", items.join("\n")));
+        }
+    }
+    let examples = examples(command);
+    if !examples.is_empty() {
+        blocks.push(format!("Examples:\n\n```sh\n{}\n```", examples.join("\n")));
+    }
+    let footer = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    if let Some((_, codes)) = footer.split_once("Exit codes:\n") {
+        blocks.push(format!("Exit codes:\n\n```text\n{codes}\n```"));
+    }
+    blocks.join("\n\n")
+}
+
+#[test]
+fn cli_reference_is_up_to_date() {
+    let mut page =
+        "# Command-line reference\n\nThis page is generated from the `--help` texts. To update it, run \
+                    `STARLING_UPDATE_DOCS=1 cargo test reference`.\n"
+            .to_owned();
+    for (path, mut command) in commands() {
+        writeln!(page, "\n{}", render_command(&path, &mut command)).unwrap();
+    }
+    check_page("docs/reference/cli.md", |_| page);
+}
+
+#[test]
+fn algorithm_reference_is_up_to_date() {
+    const BEGIN: &str = "<!-- begin generated table -->\n";
+    const END: &str = "<!-- end generated table -->\n";
+    let table = run(Path::new("."), "rule list --markdown");
+    assert!(table.lines().count() > algorithms::rules::RULES.len());
+    check_page("docs/reference/algorithms.md", |page| {
+        let (before, rest) = page.split_once(BEGIN).unwrap();
+        let (_, after) = rest.split_once(END).unwrap();
+        format!("{before}{BEGIN}\n{table}\n{END}{after}")
+    });
+}
