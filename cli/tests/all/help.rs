@@ -234,7 +234,7 @@ fn render_command(path: &str, command: &mut Command) -> String {
     }
     let examples = examples(command);
     if !examples.is_empty() {
-        blocks.push(format!("Examples:\n\n```sh\n{}\n```", examples.join("\n")));
+        blocks.push(format!("Examples:\n\n```bash\n{}\n```", examples.join("\n")));
     }
     let footer = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
     if let Some((_, codes)) = footer.split_once("Exit codes:\n") {
