@@ -9,9 +9,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(files, ["."])?;
     let out = PathBuf::from(env::var("OUT_DIR")?).join("starling.bin");
     fs::write(out, prost::Message::encode_to_vec(&descriptors))?;
-    // Hash maps have another order in each process.
+    // Use `BTreeMap`, because the iteration order of a `HashMap` differs between processes.
     let configured = tonic_prost_build::configure().bytes(".starling.v1.Chunk.data").btree_map(".");
-    // Coordinators and workers store signatures.
+    // Coordinators and workers persist signatures, so the type must be serialisable.
     let configured = configured
         .type_attribute(".starling.v1.RunSignature", "#[derive(serde::Serialize, serde::Deserialize)]");
     configured.compile_fds(descriptors)?;

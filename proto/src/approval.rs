@@ -1,10 +1,11 @@
-//! What an approval or a signature of a run file covers. Submitters, coordinators and workers all decide it here.
+//! Defines which run specifications an approval or a signature covers. Submitters, coordinators and workers
+//! share this logic.
 
 use crate::v1::ApprovalState;
 use spec::{ModelSpec, RunSpec};
 
-/// The specification that a submitter signs: the run file as workers first receive it. A coordinator drops
-/// `[history]` and ignores any tensors that a run file lists for a custom model.
+/// Returns the specification that a submitter signs, which is the run file as workers first receive it. The
+/// coordinator drops `[history]` and ignores any tensors that the run file lists for a custom model.
 pub fn signed_form(run_file: &RunSpec) -> RunSpec {
     let mut spec = run_file.for_workers();
     if let ModelSpec::External(model) = &mut spec.model {
@@ -13,20 +14,20 @@ pub fn signed_form(run_file: &RunSpec) -> RunSpec {
     spec
 }
 
-/// Whether an approval or a signature of `agreed` also holds for `current`.
+/// Returns whether an approval or a signature of `agreed` also covers `current`.
 ///
-/// That is so if the two are equal, or if `current` only adds what a coordinator fills in before the first round: the
-/// schema of a run that has none, or the tensors of a custom model.
+/// It does if the two are equal, or if `current` only adds the parts that the coordinator fills in before the
+/// first round: a missing schema, or the tensors of a custom model.
 pub fn covers(agreed: &RunSpec, current: &RunSpec) -> bool {
     completed(agreed, current) == current.for_workers()
 }
 
-/// `agreed` with the parts that a coordinator may fill in taken from `current`.
+/// Returns `agreed`, with the parts that the coordinator may fill in copied from `current`.
 pub fn completed(agreed: &RunSpec, current: &RunSpec) -> RunSpec {
     let mut spec = agreed.for_workers();
     if spec.asks_for_schema() && current.data.schema.is_some() {
         spec.data.schema.clone_from(&current.data.schema);
-        // A measured schema replaces this key.
+        // A negotiated schema replaces this key.
         spec.data.predicts = spec.data.predicts.filter(|_| current.data.predicts.is_some());
     }
     if let (ModelSpec::External(model), Some(opened)) = (&mut spec.model, current.external())
@@ -40,7 +41,7 @@ pub fn completed(agreed: &RunSpec, current: &RunSpec) -> RunSpec {
 }
 
 impl ApprovalState {
-    /// The state in one word, as commands print it.
+    /// Returns the one-word name that commands print for this state.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unspecified => "offered",

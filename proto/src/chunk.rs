@@ -1,8 +1,8 @@
-//! Vectors as streams of chunks: cut without a copy, checked and put together with one.
+//! Splits vectors into chunks without copying, and validates and reassembles them with a single copy.
 //!
-//! A chunk carries its offset and a CRC32C, so that damage is found where it happens and a transfer
-//! can go on at any chunk; the whole has a BLAKE3 digest. The receiver allocates only what its own
-//! run needs: a declared length never decides an allocation.
+//! Each chunk carries its offset and a CRC32C, so corruption is detected early and a transfer can resume at
+//! any chunk. The whole vector has a BLAKE3 digest. The receiver allocates only the memory that its run
+//! needs, and never trusts a length declared by the sender.
 
 use crate::{digest::Digest, limits::CHUNK_BYTES, v1::Chunk};
 use bytes::Bytes;
@@ -11,23 +11,23 @@ use std::sync::Arc;
 #[cfg(target_endian = "big")]
 compile_error!("vectors are moved as little-endian bytes without conversion");
 
-/// Why received chunks are not the announced vector.
+/// An error in reassembling a vector from its chunks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// A chunk does not follow the one before.
+    /// A chunk does not start where the previous one ended.
     #[error("chunk at byte {got}, expected byte {expected}")]
     Offset {
         /// Offset that the chunk claims.
         got: u64,
-        /// End of the received part.
+        /// Number of bytes received so far.
         expected: u64,
     },
     /// A chunk's checksum is wrong.
     #[error("chunk at byte {offset}: CRC32C {got:08x}, announced {announced:08x}")]
     Crc {
-        /// The chunk.
+        /// Byte offset of the chunk.
         offset: u64,
-        /// Checksum of the bytes.
+        /// Checksum of the received bytes.
         got: u32,
         /// Checksum that the sender announced.
         announced: u32,
@@ -48,10 +48,10 @@ pub enum ChunkError {
         /// Bytes announced.
         expected: u64,
     },
-    /// Every chunk was right, but not the whole.
+    /// Every chunk was valid, but the digest of the whole vector does not match.
     #[error("digest {got}, announced {announced}")]
     Digest {
-        /// Digest of the bytes.
+        /// Digest of the received bytes.
         got: Digest,
         /// Digest that the sender announced.
         announced: Digest,
@@ -66,22 +66,22 @@ impl AsRef<[u8]> for Shared {
     }
 }
 
-/// The bytes of a vector, without a copy.
+/// Returns the bytes of a vector without copying them.
 pub fn bytes_of(vector: &Arc<Vec<f32>>) -> Bytes {
     Bytes::from_owner(Shared(Arc::clone(vector)))
 }
 
-/// One chunk of `data` that starts at `offset` of the whole.
+/// Wraps `data` in a chunk that starts at byte `offset` of the payload.
 pub fn chunk(offset: u64, data: Bytes) -> Chunk {
     Chunk { offset, crc32c: crc32c::crc32c(&data), data }
 }
 
-/// The checksums of a byte string's chunks.
+/// Returns the CRC32C of each chunk of `data`.
 pub fn checksums(data: &[u8]) -> impl Iterator<Item = u32> {
     data.chunks(CHUNK_BYTES).map(crc32c::crc32c)
 }
 
-/// The chunks of several byte strings that lie end to end, from `offset` on.
+/// Splits the concatenation of `parts` into chunks, starting at byte `offset`.
 pub fn chunks(parts: Vec<Bytes>, offset: u64) -> impl Iterator<Item = Chunk> + Send + 'static {
     let mut start = 0_u64;
     let placed: Vec<(u64, Bytes)> = parts
@@ -102,10 +102,10 @@ pub fn chunks(parts: Vec<Bytes>, offset: u64) -> impl Iterator<Item = Chunk> + S
     })
 }
 
-/// Puts a vector together from its chunks; survives a broken stream, so that the rest can follow.
+/// Reassembles a vector from its chunks. It can outlive a broken stream, so that the transfer can resume.
 pub struct Assembler {
     values: Vec<f32>,
-    /// Scalars that are expected.
+    /// Expected number of elements.
     length: usize,
     received: usize,
     hasher: blake3::Hasher,
@@ -119,39 +119,38 @@ impl std::fmt::Debug for Assembler {
 }
 
 impl Assembler {
-    /// An assembler for `length` scalars, of which nothing has arrived.
+    /// Creates an empty assembler for `length` elements.
     pub fn new(length: usize, announced: Digest) -> Self {
         Self::filling(vec![0.0; length], announced)
     }
 
-    /// An assembler for as many scalars as `values` has, which are overwritten: memory that was used before
-    /// costs no page faults.
+    /// Creates an assembler that overwrites `values` and expects the same length. Reusing a buffer avoids
+    /// page faults.
     pub fn filling(values: Vec<f32>, announced: Digest) -> Self {
         Self { length: values.len(), values, received: 0, hasher: blake3::Hasher::new(), announced }
     }
 
-    /// An assembler for `length` scalars where nothing but the sender's word says so: memory is taken as they
-    /// arrive.
+    /// Creates an assembler for an untrusted `length`. Memory is allocated only as data arrives.
     pub fn growing(length: usize, announced: Digest) -> Self {
         Self { length, ..Self::new(0, announced) }
     }
 
-    /// Bytes received: where the rest starts.
+    /// Returns the number of bytes received, which is the offset at which to resume.
     pub fn received(&self) -> u64 {
         self.received as u64
     }
 
-    /// The scalars that have arrived whole. The last word is [`Self::finish`]'s.
+    /// Returns the complete elements received so far. Their digest is not verified until [`Self::finish`].
     pub fn arrived(&self) -> &[f32] {
         &self.values[..self.received / 4]
     }
 
-    /// The announced digest.
+    /// Returns the digest that the sender announced.
     pub fn announced(&self) -> Digest {
         self.announced
     }
 
-    /// Adds the next chunk; an error leaves the received part as it was.
+    /// Appends the next chunk. On error, the data received so far is unchanged.
     pub fn push(&mut self, chunk: &Chunk) -> Result<(), ChunkError> {
         if chunk.offset != self.received as u64 {
             return Err(ChunkError::Offset { got: chunk.offset, expected: self.received as u64 });
@@ -174,12 +173,12 @@ impl Assembler {
         Ok(())
     }
 
-    /// Whether every byte is there.
+    /// Returns whether every byte has been received.
     pub fn is_complete(&self) -> bool {
         self.received == self.length * 4
     }
 
-    /// The vector, if all of it arrived and it is the announced one.
+    /// Returns the vector, or an error if it is incomplete or does not match the announced digest.
     pub fn finish(self) -> Result<Vec<f32>, ChunkError> {
         if !self.is_complete() {
             let expected = self.length as u64 * 4;

@@ -1,4 +1,4 @@
-//! The name of a vector: BLAKE3 of its little-endian bytes.
+//! Content addressing: a vector is identified by the BLAKE3 digest of its little-endian bytes.
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
@@ -8,23 +8,23 @@ use std::{fmt, str::FromStr};
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(pub [u8; 32]);
 
-/// Not a digest.
+/// The error returned when a string or byte slice is not a valid digest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a digest, expected 32 bytes as 64 hexadecimal digits")]
 pub struct DigestError(String);
 
 impl Digest {
-    /// The digest of bytes.
+    /// Hashes a byte string.
     pub fn of(bytes: &[u8]) -> Self {
         Self(*blake3::hash(bytes).as_bytes())
     }
 
-    /// The digest of a vector.
+    /// Hashes the little-endian bytes of a vector.
     pub fn of_vector(vector: &[f32]) -> Self {
         Self::of(bytemuck::cast_slice(vector))
     }
 
-    /// Reads a digest from the wire.
+    /// Wraps the 32 bytes of a digest received in a message.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DigestError> {
         bytes.try_into().map(Self).map_err(|_| DigestError(format!("{} bytes", bytes.len())))
     }

@@ -1,7 +1,7 @@
-//! The service `grpc.health.v1` for programs whose services have one state.
+//! The `grpc.health.v1` service, for processes whose services all share one serving state.
 //!
-//! As its definition asks, whoever watches a service that is not known hears SERVICE_UNKNOWN and stays connected. Every
-//! watch ends with the sender of the state, so that none holds up the end of a server.
+//! As the specification requires, a client that watches an unknown service receives SERVICE_UNKNOWN and stays
+//! connected. Every watch ends when the state's sender is dropped, so watchers cannot delay shutdown.
 
 use std::pin::Pin;
 use tokio::sync::watch;
@@ -13,19 +13,19 @@ use tonic_health::pb::{
     health_server::{Health, HealthServer},
 };
 
-/// Answers for services by name; the empty name is the whole program.
+/// Reports one state for a list of services. The empty name stands for the whole process.
 #[derive(Debug, Clone)]
 pub struct OneState {
     services: &'static [&'static str],
     serving: watch::Receiver<bool>,
 }
 
-/// Makes the service that tells whether these `services` are `serving`.
+/// Creates a health service that reports the value of `serving` for each of `services`.
 pub fn server(services: &'static [&'static str], serving: watch::Receiver<bool>) -> HealthServer<OneState> {
     HealthServer::new(OneState { services, serving })
 }
 
-/// Tells whether a program that gave this answer serves.
+/// Returns whether the response has the status SERVING.
 pub fn is_serving(answer: &HealthCheckResponse) -> bool {
     answer.status() == ServingStatus::Serving
 }

@@ -1,52 +1,54 @@
-//! Every limit and period of the wire, by name, with the reason for its value.
+//! Size limits and timeouts of the wire protocol, with the reason for each value.
 
 pub use spec::limits::{PARAMETERS_MAX, SPEC_BYTES};
 use std::time::Duration;
 
-/// Payload of one chunk. Larger ones are slower on loopback.
+/// Payload size of one chunk. Larger chunks are slower on loopback.
 pub const CHUNK_BYTES: usize = 256 * 1024;
-/// Largest frame of HTTP/2 that is accepted: a chunk with its envelope. The sender chooses the size ([`crate::line`]).
+/// Largest accepted HTTP/2 frame: one chunk plus its envelope. The sender chooses the actual size
+/// ([`crate::line`]).
 pub const FRAME_BYTES: u32 = CHUNK_BYTES as u32 + 1024;
-/// HTTP/2 stream and connection window: with the default of 64 KiB loopback gave half the speed.
+/// HTTP/2 stream and connection window. The default of 64 KiB halves throughput on loopback.
 pub const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Largest single message: a chunk with its envelope, a run file, a list of workers.
 pub const MESSAGE_BYTES: usize = 4 * 1024 * 1024;
-/// Largest specification that can be signed: an offer holds it next to the completed one.
+/// Largest specification that can be signed. An offer must fit both the signed and the completed
+/// specification.
 pub const SIGNED_SPEC_BYTES: usize = 1024 * 1024;
-/// Most that a helper of secure aggregation is sent to open a sum: 6 kB for each of 4,096 updates.
+/// Largest unmasking request that a secure aggregation helper accepts: 6 kB for each of 4,096 updates.
 pub const OPENING_BYTES: usize = 32 * 1024 * 1024;
-/// A heartbeat is sent so often.
+/// Interval between heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
-/// A peer that was silent for so long is dead: four heartbeats, so that it is noticed within 5 s.
+/// Silence after which a peer is considered dead. Four heartbeat intervals detect a failure within 5 s.
 pub const SILENCE: Duration = Duration::from_secs(4);
-/// The answer to a ping of HTTP/2 may take so long: on a slow line it waits behind vectors.
+/// Timeout for an HTTP/2 ping. It is long because, on a slow connection, the reply queues behind vector data.
 pub const PONG: Duration = STALL;
-/// A transfer without a byte for so long has failed. Progress, not total time, is what is bounded.
+/// A transfer fails after this long without a byte. Its total duration is not limited.
 pub const STALL: Duration = Duration::from_secs(20);
-/// An upload moves at least so many bytes in [`STALL`] (13 kB/s): whoever sends a byte now
-/// and then would keep one of the few places for payloads from all others.
+/// Minimum number of bytes that an upload must send per [`STALL`] (13 kB/s). Otherwise a trickling sender
+/// could hold one of the few upload slots indefinitely.
 pub const PACE_BYTES: u64 = CHUNK_BYTES as u64;
-/// A unary call is answered within this time or fails.
+/// Timeout for a unary RPC.
 pub const CALL: Duration = Duration::from_secs(20);
-/// Messages that wait for one slow session before it is given up.
+/// Number of messages queued for a slow session before it is closed.
 pub const SESSION_QUEUE: usize = 64;
-/// Data sets that one worker may offer.
+/// Maximum number of datasets that one worker may offer.
 pub const DATASETS_MAX: usize = 256;
-/// TLS and the first bytes of HTTP/2 must be there within this time: whoever is slower holds a place that
-/// others need.
+/// Timeout for the TLS handshake and the first HTTP/2 bytes, so that slow clients cannot hold handshake
+/// slots.
 pub const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Handshakes at the same time; more wait for accept.
+/// Maximum number of concurrent handshakes. Further connections wait to be accepted.
 pub const HANDSHAKES: usize = 256;
-/// Connections without an identity (health checks, enrolments) at the same time.
+/// Maximum number of concurrent unauthenticated connections (health checks and enrolments).
 pub const CONNECTIONS_ANONYMOUS: usize = 64;
-/// Longest life of a connection without an identity.
+/// Maximum lifetime of an unauthenticated connection.
 pub const ANONYMOUS: Duration = Duration::from_mins(10);
-/// Connections of one identity at the same time: a worker has one for its session and one for vectors,
-/// and the old ones of a restart may still be there.
+/// Maximum number of concurrent connections per identity. A worker uses one for its session and one for
+/// vectors, and stale connections may linger after a restart.
 pub const CONNECTIONS_PER_IDENTITY: usize = 16;
-/// Streams of one connection at the same time.
+/// Maximum number of concurrent streams per connection.
 pub const STREAMS_PER_CONNECTION: u32 = 64;
-/// Signing requests are small.
+/// Maximum size of a certificate signing request.
 pub const REQUEST_BYTES: usize = 8 * 1024;
-/// Longest life of a join token.
+/// Maximum lifetime of a join token, in seconds.
 pub const TOKEN_MAX_S: u64 = 30 * 24 * 3600;

@@ -1,9 +1,9 @@
-//! Frames of vectors, as large as a line carries quickly.
+//! Adapts the HTTP/2 frame size of vector transfers to the speed of the connection.
 //!
-//! A vector in frames of HTTP/2's default size needs several times the system calls of one in large frames. But
-//! whatever else goes over a slow line waits behind the frame on its way, and the other side sees no sign of life until
-//! a frame is whole. So frames grow only with the speed that a connection has proved: what it took in some time, less
-//! what the buffers on the way may hold.
+//! Frames of the default size need several times as many system calls as large ones. On a slow connection,
+//! however, a large frame delays all other traffic, and the receiver sees no activity until the frame is
+//! complete. Frames therefore grow only with measured throughput: the bytes sent in a period, minus the bytes
+//! that may still be in buffers.
 
 use crate::limits::{FRAME_BYTES, WINDOW_BYTES};
 use bytes::Bytes;
@@ -17,24 +17,25 @@ use std::{
 use tokio::time::Instant;
 use tonic::{Status, body::Body, codegen::Service, transport::Channel};
 
-/// Frames of a line that may be slow: HTTP/2's default.
+/// Frame size for a connection that may be slow. This is the HTTP/2 default.
 const SMALL_BYTES: usize = 16 * 1024;
-/// Most that the buffers on the way to a line hold: a window of HTTP/2.
+/// Upper bound on the bytes buffered in front of the connection: one HTTP/2 window.
 const BUFFERED_BYTES: usize = WINDOW_BYTES as usize;
-/// Longest time over which bytes add up to a proof. It spans rounds, since a small model alone proves nothing.
+/// Longest measurement period. It spans several rounds, because one small model is too little data to
+/// measure.
 const PERIOD: Duration = Duration::from_secs(20);
-/// Time that a frame takes at the proved speed.
+/// Target time for sending one frame at the measured throughput.
 const FRAME_TIME: Duration = Duration::from_millis(125);
-/// A line that lets a frame wait for so long is slow.
+/// A connection that blocks a frame for this long is considered slow.
 const SLOW: Duration = Duration::from_millis(500);
 
-/// Speed of one connection, as far as those who send over it can tell. Clones know the same.
+/// The sender's estimate of one connection's throughput. Clones share the estimate.
 #[derive(Debug, Clone)]
 pub struct LineSpeed(Arc<Mutex<Speed>>);
 
 #[derive(Debug)]
 struct Speed {
-    /// Beginning of the period in which the bytes went.
+    /// Start of the current measurement period.
     since: Instant,
     bytes: usize,
     frame_bytes: usize,
@@ -45,7 +46,7 @@ impl Speed {
         Self { since: now, bytes: 0, frame_bytes: SMALL_BYTES }
     }
 
-    /// Notes that the line took so many bytes at `given` and wanted more `now`.
+    /// Records that the connection was handed `bytes` at `given` and was ready for more at `now`.
     fn note(&mut self, bytes: usize, given: Instant, now: Instant) {
         if now - given >= SLOW {
             *self = Self::unknown(now);
@@ -62,14 +63,14 @@ impl Speed {
 }
 
 impl Default for LineSpeed {
-    /// Speed of a connection that has carried nothing.
+    /// Returns the estimate for a connection that has sent nothing yet.
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Speed::unknown(Instant::now()))))
     }
 }
 
 impl LineSpeed {
-    /// Cuts a body into frames that suit the line.
+    /// Wraps a body so that it is sent in frames sized for this connection.
     pub fn carry(&self, body: Body) -> Body {
         Body::new(Carried { body, speed: self.clone(), rest: Bytes::new(), given: None })
     }
@@ -79,13 +80,13 @@ impl LineSpeed {
     }
 }
 
-/// A body that is cut as it is sent.
+/// A body that is split into frames as it is sent.
 struct Carried {
     body: Body,
     speed: LineSpeed,
-    /// Part of the body's last frame that was not sent.
+    /// Unsent remainder of the inner body's last frame.
     rest: Bytes,
-    /// Size of the last frame that was sent, and when.
+    /// Size and send time of the previous frame.
     given: Option<(usize, Instant)>,
 }
 
@@ -121,8 +122,8 @@ impl http_body::Body for Carried {
 }
 
 impl Drop for Carried {
-    /// Notes how long the last frame has waited if the transfer broke off: the next must not begin with large frames
-    /// on a line that has become slow.
+    /// Records how long the last frame was blocked if the transfer was aborted. The next transfer must not
+    /// start with large frames on a connection that has become slow.
     fn drop(&mut self) {
         if let Some((bytes, given)) = self.given.take() {
             self.speed.lock().note(bytes, given, Instant::now());
@@ -130,7 +131,7 @@ impl Drop for Carried {
     }
 }
 
-/// A connection for vectors, whose calls are sent in frames that suit it.
+/// A channel for vector transfers that adapts its frame size to the connection's throughput.
 #[derive(Debug, Clone)]
 pub struct PacedChannel {
     channel: Channel,
@@ -166,7 +167,7 @@ mod tests {
     const FRAME: usize = FRAME_BYTES as usize;
     const MOMENT: Duration = Duration::from_millis(1);
 
-    /// Notes frames that the line took, each after so long; gives the time.
+    /// Records `bytes` sent in small frames that take `each` apiece, and returns the end time.
     fn carry(speed: &mut Speed, mut now: Instant, bytes: usize, each: Duration) -> Instant {
         for _ in 0..bytes / SMALL_BYTES {
             speed.note(SMALL_BYTES, now, now + each);

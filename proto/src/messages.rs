@@ -1,8 +1,8 @@
-//! gRPC messages with large payloads, without the copies that a general codec makes.
+//! A gRPC codec for large payloads that avoids the copies of a general-purpose codec.
 //!
-//! On the wire this is ordinary gRPC (length-prefixed protobuf over HTTP/2). A general encoder copies a
-//! payload into the message and the message into a buffer, and a general decoder gathers frames in a
-//! buffer first. Here a chunk's payload goes to the socket from where it lies, and its frames are put together once.
+//! The wire format is ordinary gRPC (length-prefixed protobuf over HTTP/2). A general encoder copies the
+//! payload into the message and the message into a buffer, and a general decoder first gathers frames in a
+//! buffer. This codec writes a chunk's payload to the socket in place, and joins received frames only once.
 
 use crate::v1::{Chunk, FetchRequest, UploadRequest, upload_request};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -24,20 +24,20 @@ use std::{
 };
 use tonic::{Status, body::Body};
 
-/// Compression flag and length, before each message.
+/// Size of the compression flag and length that precede each message.
 const PREFIX_BYTES: usize = 5;
-/// Number of `Chunk.data`.
+/// Protobuf field number of `Chunk.data`.
 const DATA: u32 = 2;
-/// Number of `UploadRequest.chunk`.
+/// Protobuf field number of `UploadRequest.chunk`.
 const CHUNK: u32 = 2;
 
-/// A message as it goes over the wire.
+/// A message that can be encoded without copying its payload.
 pub trait Framed {
-    /// The message's frames, end to end: what comes before the payload, and the payload as it is.
+    /// Encodes the message as two parts: the bytes before the payload, and the unmodified payload.
     fn frames(self) -> [Bytes; 2];
 }
 
-/// The message as a body takes it.
+/// Encodes a message as HTTP body frames.
 pub fn data(message: impl Framed) -> impl Iterator<Item = Frame<Bytes>> {
     message.frames().into_iter().filter(|part| !part.is_empty()).map(Frame::data)
 }
@@ -73,7 +73,7 @@ impl Framed for UploadRequest {
     }
 }
 
-/// A message that has no payload.
+/// Encodes a message that has no payload.
 fn whole(message: &impl Message) -> [Bytes; 2] {
     let mut whole = BytesMut::with_capacity(PREFIX_BYTES + message.encoded_len());
     prefix(&mut whole, message.encoded_len());
@@ -86,27 +86,27 @@ fn prefix(head: &mut BytesMut, length: usize) {
     head.put_u32(u32::try_from(length).expect("a chunk is far below 4 GiB"));
 }
 
-/// Bytes of key and length before the data.
+/// Returns the encoded size of the `data` field's key and length.
 fn data_head(data: &Bytes) -> usize {
     1 + encoded_len_varint(data.len() as u64)
 }
 
-/// Every field, the data last: protobuf leaves the order to the writer.
+/// Encodes everything but the payload. The `data` field comes last, since protobuf allows any field order.
 fn chunk_head(empty: &Chunk, data: &Bytes, head: &mut BytesMut) {
     empty.encode(head).expect("a buffer grows");
     encode_key(DATA, WireType::LengthDelimited, head);
     encode_varint(data.len() as u64, head);
 }
 
-/// Messages as they arrive in a body.
+/// Decodes a stream of messages from an HTTP body.
 #[derive(Debug)]
 pub struct Messages<M> {
     body: Body,
     arrived: Rope,
-    /// Length of the message that is arriving, once its prefix is there.
+    /// Length of the incoming message, once its prefix has been read.
     length: Option<usize>,
     largest: usize,
-    /// A response ends in trailers that say how it went; a request just ends.
+    /// Whether this is a response, which must end with status trailers. A request has none.
     response: bool,
     ended: bool,
     /// Number of frames that have arrived.
@@ -115,7 +115,7 @@ pub struct Messages<M> {
 }
 
 impl<M: Message + Default> Messages<M> {
-    /// The messages of a request, each of at most `largest` bytes.
+    /// Decodes a request body whose messages are at most `largest` bytes each.
     pub fn of_request(body: Body, largest: usize) -> Self {
         Self {
             body,
@@ -129,22 +129,22 @@ impl<M: Message + Default> Messages<M> {
         }
     }
 
-    /// The messages of a response, each of at most `largest` bytes.
+    /// Decodes a response body whose messages are at most `largest` bytes each.
     pub fn of_response(body: Body, largest: usize) -> Self {
         Self { response: true, ..Self::of_request(body, largest) }
     }
 
-    /// Counts frames there as they arrive. On a slow line a message takes long, and each frame shows that the other side
-    /// lives.
+    /// Increments `frames` for each frame received. On a slow connection a message takes a long time, and
+    /// each frame shows that the sender is alive.
     #[must_use]
     pub fn counting(self, frames: Arc<AtomicU64>) -> Self {
         Self { frames, ..self }
     }
 
-    /// The next message; `None` at the end. Dropping the future loses nothing.
+    /// Returns the next message, or `None` at the end of the stream. This method is cancel safe.
     ///
     /// # Errors
-    /// If the other side says so, the stream breaks, or what arrives is no such message.
+    /// Fails if the sender reports an error, the stream breaks, or a message cannot be decoded.
     pub async fn message(&mut self) -> Result<Option<M>, Status> {
         loop {
             if let Some(bytes) = self.whole()? {
@@ -171,7 +171,7 @@ impl<M: Message + Default> Messages<M> {
             None if self.arrived.remaining() < PREFIX_BYTES => return Ok(None),
             None => {
                 if self.arrived.get_u8() != 0 {
-                    return Err(Status::unimplemented("compressed messages are not understood"));
+                    return Err(Status::unimplemented("compressed gRPC messages are not supported"));
                 }
                 self.arrived.get_u32() as usize
             }
@@ -195,14 +195,14 @@ impl<M: Message + Default> Messages<M> {
             Some(status) if status.code() != tonic::Code::Ok => Err(status),
             None if self.response => Err(Status::unknown("the response ended without a status")),
             _ if self.length.is_some() || self.arrived.has_remaining() => {
-                Err(Status::internal("the stream ended within a message"))
+                Err(Status::internal("the stream ended in the middle of a message"))
             }
             _ => Ok(()),
         }
     }
 }
 
-/// Byte strings end to end, as one.
+/// A sequence of byte strings that is read as one buffer.
 #[derive(Debug, Default)]
 struct Rope {
     parts: VecDeque<Bytes>,
@@ -246,7 +246,7 @@ impl Buf for Rope {
         self.take_front(count);
     }
 
-    /// Without a copy if one part holds it all.
+    /// Avoids copying if the bytes lie within one part.
     fn copy_to_bytes(&mut self, length: usize) -> Bytes {
         assert!(length <= self.length, "more than there is");
         let mut front = self.take_front(length);
@@ -301,7 +301,7 @@ mod tests {
                 (request.clone().frames(), request.encoded_len()),
             ] {
                 let whole = frames.concat();
-                // An empty payload may be written or left out.
+                // An empty payload may be encoded or omitted.
                 let length = u32::from_be_bytes(whole[1..5].try_into().unwrap()) as usize;
                 assert_eq!((whole[0], length), (0, whole.len() - PREFIX_BYTES));
                 assert!(size == 0 || length == wanted, "{size}");
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(of(None).unwrap_err().code(), tonic::Code::Unknown);
         let cut = vec![chunk(10).frames().concat()[..12].to_vec().into()];
         let error = all(Messages::<Chunk>::of_request(body(cut, None), 100)).unwrap_err();
-        assert!(error.message().contains("within a message"), "{error}");
+        assert!(error.message().contains("in the middle of a message"), "{error}");
     }
 
     #[test]

@@ -1,14 +1,14 @@
-//! Metrics that a model names itself, as they go over the wire.
+//! Converts a model's custom metrics to and from their protobuf form.
 
 use crate::v1::{EvaluationReport, MetricFunction, NamedMetric};
 use algorithms::evaluation::{Function, Metric, MetricError, Metrics};
 
-/// The bytes of an evaluation report on the wire.
+/// Encodes an evaluation report as protobuf.
 pub fn encode_report(report: &EvaluationReport) -> Vec<u8> {
     prost::Message::encode_to_vec(report)
 }
 
-/// Metrics for an evaluation report.
+/// Converts metrics to their protobuf form for an evaluation report.
 pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
     let named = |(name, metric): (&str, &Metric)| NamedMetric {
         name: name.to_owned(),
@@ -24,7 +24,7 @@ pub fn write(metrics: &Metrics) -> Vec<NamedMetric> {
     metrics.iter().map(named).collect()
 }
 
-/// The metrics of a report that are possible, and the first one's fault if others are not.
+/// Returns the valid metrics of a report, and the error for the first invalid one, if any.
 pub fn read(told: &[NamedMetric]) -> (Metrics, Option<MetricError>) {
     let mut metrics = Metrics::default();
     let mut fault = None;
@@ -33,7 +33,7 @@ pub fn read(told: &[NamedMetric]) -> (Metrics, Option<MetricError>) {
             Ok(MetricFunction::Unspecified) => Function::None,
             Ok(MetricFunction::Sqrt) => Function::Sqrt,
             Ok(MetricFunction::Exp) => Function::Exp,
-            // A newer worker's function is not known here.
+            // Skip functions that only a newer worker knows.
             Err(_) => continue,
         };
         if let Err(error) = metrics.insert(name, Metric::new(*sum, *weight).with(function)) {

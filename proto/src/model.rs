@@ -1,6 +1,7 @@
-//! A model before its first round, as it travels: what it is made of, and its values in up to three vectors.
+//! The wire format of an initial model: its tensor layout, and its values in up to three vectors.
 //!
-//! Operators send it from a file, workers from the model itself; both use the messages of an upload.
+//! Operators upload it from a file, and workers upload it from their model. Both use the ordinary upload
+//! messages.
 
 use crate::{
     digest::Digest,
@@ -11,72 +12,72 @@ use algorithms::{MODEL, Vector, Vectors};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Name of the vector of what the forward pass moves.
+/// Name of the vector that holds the buffers, which the forward pass updates.
 pub use algorithms::buffered::BUFFERS;
-/// Name of the vector of what nobody changes.
+/// Name of the vector that holds the constant tensors.
 pub const CONSTANTS: &str = "constants";
 
 /// Names and shapes of tensors, in their order in a vector.
 pub type Tensors = Vec<(String, Vec<usize>)>;
 
-/// Parts of a model, without their values.
+/// The tensor layout of a model, without values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ModelParts {
-    /// Tensors that are trained.
+    /// Trainable tensors.
     pub tensors: Tensors,
-    /// Tensors that the forward pass moves, such as BatchNorm's means.
+    /// Tensors that the forward pass updates, such as BatchNorm's running means.
     pub buffers: Tensors,
-    /// Names and marks of what is never trained and must be equal everywhere.
+    /// Names and checksums of the frozen tensors, which must be identical on every worker.
     pub frozen: Vec<(String, String)>,
-    /// Parts that only files need.
+    /// Parts that are needed only to export the model to a file.
     pub file: FileParts,
 }
 
-/// Parts that a file of a model has beside the tensors that move.
+/// The parts of a model file other than trainable tensors and buffers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileParts {
-    /// Tensors that nobody changes, such as counters.
+    /// Tensors that never change, such as counters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub constants: Vec<Constant>,
-    /// Further names of tensors, each with the name that has the values.
+    /// Tied tensors, as pairs of an alias and the name of the tensor that holds the values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tied: Vec<(String, String)>,
 }
 
-/// A tensor of any type that nobody changes.
+/// A constant tensor of any element type.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Constant {
     /// Name of the tensor.
     pub name: String,
     /// Dimensions of the tensor.
     pub shape: Vec<usize>,
-    /// Type of its elements, as the safetensors format names it.
+    /// Element type, using the safetensors name.
     pub element: String,
 }
 
-/// A model with its first values.
+/// A model's layout and initial values.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FirstModel {
-    /// Parts of the model.
+    /// The tensor layout.
     pub parts: ModelParts,
-    /// Values of what is trained.
+    /// Values of the trainable tensors.
     pub weights: Vec<f32>,
     /// Values of the buffers.
     pub buffers: Vec<f32>,
-    /// Bytes of the constants, end to end, filled up with zeros to whole words.
+    /// Concatenated bytes of the constants, padded with zeros to a multiple of four bytes.
     pub constants: Vec<f32>,
 }
 
-/// Why an upload cannot be a model.
+/// The reason an upload is not a valid model.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ModelError {
-    /// The header says nothing of a model.
+    /// The header lists no trainable tensors.
     #[error("the header names no tensor that is trained")]
     Empty,
-    /// Two tensors have one name.
+    /// Two tensors have the same name.
     #[error("two tensors are called `{0}`")]
     Twice(String),
-    /// An element type that this program does not know.
+    /// A tensor has an unknown element type.
     #[error("tensor `{name}` has elements of type `{element}`, expected one of the safetensors format's")]
     Element {
         /// Name of the tensor.
@@ -84,20 +85,20 @@ pub enum ModelError {
         /// Type of its elements.
         element: String,
     },
-    /// More scalars than a model may have.
+    /// The model exceeds the maximum number of elements.
     #[error("the model has more than {PARAMETERS_MAX} scalars")]
     TooLarge,
-    /// The values are more or fewer than the tensors have.
+    /// The number of values does not match the tensor shapes.
     #[error("{got} scalars, but the tensors have {expected}")]
     Length {
-        /// Scalars given.
+        /// Number of elements supplied.
         got: u64,
-        /// Scalars by names and shapes.
+        /// Number of elements that the shapes require.
         expected: u64,
     },
 }
 
-/// Scalars in the vectors of a model.
+/// Number of elements in each of a model's vectors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Lengths {
     weights: usize,
@@ -112,10 +113,10 @@ impl Lengths {
 }
 
 impl Constant {
-    /// Bytes of its elements.
+    /// Returns the size of the tensor in bytes.
     ///
     /// # Errors
-    /// If their type is not known, or there are too many.
+    /// Fails if the element type is unknown or the tensor is too large.
     pub fn bytes(&self) -> Result<usize, ModelError> {
         let size = element_bytes(&self.element);
         let size = size
@@ -124,7 +125,7 @@ impl Constant {
     }
 }
 
-/// Bytes of one element of a type of the safetensors format.
+/// Returns the size in bytes of a safetensors element type.
 pub fn element_bytes(element: &str) -> Option<usize> {
     match element {
         "F64" | "I64" | "U64" | "C64" => Some(8),
@@ -167,8 +168,8 @@ impl ModelParts {
 }
 
 impl FirstModel {
-    /// The header and the payload that bring the model to a coordinator; for a worker's, `run` and `worker` are to be
-    /// filled in.
+    /// Returns the header and payload for uploading this model to a coordinator. A worker must then fill in
+    /// `run` and `worker`.
     pub fn offer(self) -> (v1::UploadHeader, Vectors) {
         let model = Some(v1::ModelParts::from(&self.parts));
         let all = [(MODEL, self.weights), (BUFFERS, self.buffers), (CONSTANTS, self.constants)];
@@ -192,10 +193,10 @@ impl FirstModel {
         (header, vectors)
     }
 
-    /// The model from its parts and a payload.
+    /// Builds a model from its layout and an uploaded payload.
     ///
     /// # Errors
-    /// If the payload has another length than the parts say.
+    /// Fails if the payload length does not match the layout.
     pub fn read(parts: ModelParts, mut payload: Vec<f32>) -> Result<Self, ModelError> {
         let Lengths { buffers, constants, .. } = check_length(&parts, payload.len() as u64)?;
         let mut front = payload.drain(..buffers + constants);
@@ -211,10 +212,10 @@ fn check_length(parts: &ModelParts, got: u64) -> Result<Lengths, ModelError> {
     if got == expected { Ok(lengths) } else { Err(ModelError::Length { got, expected }) }
 }
 
-/// The parts of the model that a header announces, and the scalars of its payload.
+/// Returns the layout that a header announces and the number of elements in its payload.
 ///
 /// # Errors
-/// If it announces no model, or one that cannot be.
+/// Fails if the header has no model or the model is invalid.
 pub fn announced(header: &v1::UploadHeader) -> Result<(ModelParts, usize), ModelError> {
     let parts = ModelParts::from(header.model.as_ref().ok_or(ModelError::Empty)?);
     if parts.tensors.is_empty() {
@@ -231,7 +232,7 @@ fn to_wire(tensors: &Tensors) -> Vec<v1::Tensor> {
     tensors.iter().map(|(name, of)| v1::Tensor { name: name.clone(), shape: shape(of) }).collect()
 }
 
-/// A length beyond this machine's is beyond every limit, too.
+/// Converts a shape to `usize`. Dimensions that do not fit saturate, and so fail the later size check.
 fn extents(shape: &[u64]) -> Vec<usize> {
     shape.iter().map(|extent| usize::try_from(*extent).unwrap_or(usize::MAX)).collect()
 }

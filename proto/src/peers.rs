@@ -1,5 +1,4 @@
-//! Messages between peers: the domain's values from and to the wire's, once, so that what is inside is
-//! right or was refused with a reason.
+//! Converts gossip messages between domain types and protobuf. Incoming messages are validated here, once.
 
 use crate::v1::{self, peer_message::Body as Wire, peer_transfer::Content as WireContent};
 use gossip::{
@@ -7,29 +6,29 @@ use gossip::{
     machine::{Body, Content, Envelope, Member, Membership, Payload, Refusal, Transfer, Verdict},
 };
 
-/// Fault in a message.
+/// The error returned for a malformed peer message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a message between peers: {0}")]
 pub struct PeerError(pub &'static str);
 
-/// The id of the peer of that name: the first 8 bytes of its BLAKE3.
+/// Returns the id of the named peer, which is the first 8 bytes of the name's BLAKE3 hash.
 pub fn id_of(name: &str) -> u64 {
     let hash = blake3::hash(name.as_bytes());
     hash.as_bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-/// A member for the wire.
+/// Converts a member to protobuf.
 pub fn member(member: Member) -> v1::PeerMember {
     v1::PeerMember { id: member.id, incarnation: member.incarnation }
 }
 
-/// A member from the wire.
+/// Converts a member from protobuf.
 pub fn read_member(member: Option<v1::PeerMember>) -> Result<Member, PeerError> {
     let v1::PeerMember { id, incarnation } = member.ok_or(PeerError("a member is missing"))?;
     Ok(Member { id, incarnation })
 }
 
-/// A membership for the wire.
+/// Converts a membership view to protobuf.
 pub fn membership(membership: &Membership) -> v1::PeerMembership {
     let standing = |(of, gone)| {
         let examples = if gone { 0 } else { membership.examples(of) };
@@ -38,7 +37,7 @@ pub fn membership(membership: &Membership) -> v1::PeerMembership {
     v1::PeerMembership { standings: membership.all().map(standing).collect() }
 }
 
-/// A membership from the wire.
+/// Converts a membership view from protobuf.
 pub fn read_membership(wire: v1::PeerMembership) -> Result<Membership, PeerError> {
     let mut membership = Membership::default();
     for v1::PeerStanding { member, gone, examples } in wire.standings {
@@ -53,12 +52,12 @@ pub fn read_membership(wire: v1::PeerMembership) -> Result<Membership, PeerError
     Ok(membership)
 }
 
-/// Mass in units of 2⁻⁴⁸; what a node holds fits, see [`Mass`].
+/// Converts a mass to units of 2⁻⁴⁸. The mass of one node always fits, see [`Mass`].
 pub fn units(mass: Mass) -> u64 {
     u64::try_from(mass.units()).unwrap_or(u64::MAX)
 }
 
-/// A message without its vector, and the vector.
+/// Converts an envelope to a protobuf message and a separate payload vector.
 pub fn write(envelope: &Envelope<f32>) -> (v1::PeerMessage, Option<Payload<f32>>) {
     let mut payload = None;
     let body = match &envelope.body {
@@ -98,7 +97,7 @@ pub fn write(envelope: &Envelope<f32>) -> (v1::PeerMessage, Option<Payload<f32>>
     (message, payload)
 }
 
-/// Whether the words of a message have to be unpacked before they are a vector.
+/// Returns whether the message's payload is compressed.
 pub fn packed(message: &v1::PeerMessage) -> bool {
     use v1::peer_verdict::Verdict::Answered;
     match &message.body {
@@ -108,11 +107,11 @@ pub fn packed(message: &v1::PeerMessage) -> bool {
     }
 }
 
-/// A message with its vector, which is empty where there is none.
+/// Builds an envelope from a protobuf message and its vector, which is empty if the message has no payload.
 pub fn read(message: v1::PeerMessage, vector: Payload<f32>) -> Result<Envelope<f32>, PeerError> {
     let from = read_member(message.from)?;
     let to = read_member(message.to)?;
-    let body = match message.body.ok_or(PeerError("it says nothing"))? {
+    let body = match message.body.ok_or(PeerError("the body is missing"))? {
         Wire::Transfer(v1::PeerTransfer { seq, round, epoch, content, packed: _ }) => {
             let content = match content.ok_or(PeerError("a transfer without content"))? {
                 WireContent::Mass(units) => Content::Share { mass: Mass::from_units(units.into()) },
@@ -122,7 +121,7 @@ pub fn read(message: v1::PeerMessage, vector: Payload<f32>) -> Result<Envelope<f
         }
         Wire::Verdict(v1::PeerVerdict { seq, verdict }) => {
             use v1::peer_verdict::Verdict as From;
-            let verdict = match verdict.ok_or(PeerError("a verdict that says nothing"))? {
+            let verdict = match verdict.ok_or(PeerError("a verdict has no outcome"))? {
                 From::Applied(_) => Verdict::Applied,
                 From::Answered(_) => Verdict::Answered(vector),
                 From::Refused(why) => Verdict::Refused(read_refusal(why)?),

@@ -1,4 +1,4 @@
-//! Closed lists of why something is refused, and the one table from them to gRPC status.
+//! Labels for the protocol's rejection and error codes, and their mapping to gRPC status codes.
 
 use crate::{
     chunk::ChunkError,
@@ -7,7 +7,7 @@ use crate::{
 use tonic::{Code, Status};
 
 impl RejectReason {
-    /// The reason in words, as logs, events and counters show it.
+    /// Returns the label used in logs, events and counters.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unspecified => "unspecified",
@@ -31,12 +31,13 @@ impl RejectReason {
         }
     }
 
-    /// Whether the round goes on without the worker: nothing better can come from it.
+    /// Returns whether the round should stop waiting for the worker, because a retry would not help.
     pub fn settles(self) -> bool {
         self.is_fault() || matches!(self, Self::TooSlow | Self::Masks)
     }
 
-    /// Whether the worker is at fault, so that repetition leads to quarantine: being late or slow is not.
+    /// Returns whether the worker is at fault, so that repeated rejections lead to quarantine. Being late or
+    /// slow is not a fault.
     pub fn is_fault(self) -> bool {
         !matches!(
             self,
@@ -52,7 +53,7 @@ impl RejectReason {
 }
 
 impl ChunkError {
-    /// The reason for which an upload with such a fault is refused.
+    /// Returns the reason with which an upload is rejected after this error.
     pub fn reason(&self) -> RejectReason {
         match self {
             Self::Offset { .. } | Self::Crc { .. } => RejectReason::Chunk,
@@ -63,7 +64,7 @@ impl ChunkError {
 }
 
 impl DeclineReason {
-    /// The reason in words.
+    /// Returns a human-readable label.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unspecified => "unspecified",
@@ -81,7 +82,7 @@ impl DeclineReason {
 }
 
 impl AbandonReason {
-    /// The reason in words.
+    /// Returns a human-readable label.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unspecified => "unspecified",
@@ -95,7 +96,7 @@ impl AbandonReason {
 }
 
 impl ErrorCode {
-    /// The code in words.
+    /// Returns a human-readable label.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unspecified => "unspecified",
@@ -113,7 +114,7 @@ impl ErrorCode {
         }
     }
 
-    /// The gRPC status of this error: the only place where the two meet.
+    /// Converts this code to a gRPC status. This is the only mapping between the two.
     pub fn status(self, detail: impl Into<String>) -> Status {
         let code = match self {
             Self::Unspecified => Code::Unknown,

@@ -1,4 +1,5 @@
-//! Messages of secure aggregation to and from the values of the crate `masks`, for both sides.
+//! Converts secure aggregation messages between protobuf and the types of the `masks` crate, for coordinators
+//! and workers.
 
 use crate::{
     limits::{MESSAGE_BYTES, OPENING_BYTES},
@@ -10,15 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Name of the vector with the masked integers in an upload.
 pub const RING: &str = "ring";
-/// Name of the vector with what is uploaded behind them: see [`masks::Sealed`].
+/// Name of the vector that follows the masked integers in an upload. See [`masks::Sealed`].
 pub const SEALED: &str = "sealed";
-/// Sealed bytes in a message.
+/// Maximum number of sealed bytes per message.
 const PIECE: usize = MESSAGE_BYTES / 2;
 
-/// Why a message cannot be used.
+/// The reason a secure aggregation message is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecureError {
-    /// A key, a salt or a digest of another length.
+    /// A key, salt or digest has the wrong length.
     #[error("`{field}` has {found} bytes, expected {expected}")]
     Length {
         /// Name of the field.
@@ -28,13 +29,13 @@ pub enum SecureError {
         /// Bytes expected.
         expected: usize,
     },
-    /// A width that this version does not know.
+    /// The integer width is not supported.
     #[error("integers of {0} bits, expected 64 or 32")]
     Width(u32),
-    /// Two vectors of one name.
+    /// Two vectors have the same name.
     #[error("vector `{0}` is named twice, expected once")]
     Twice(String),
-    /// No circle is made of these members.
+    /// The members do not form a valid masking group.
     #[error(transparent)]
     Objection(#[from] masks::Objection),
 }
@@ -43,11 +44,11 @@ fn fixed<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], S
     bytes.try_into().map_err(|_| SecureError::Length { field, found: bytes.len(), expected: N })
 }
 
-/// Digest of what a worker is told to train on: the same for all members of a round.
+/// Returns the digest of an assignment, which must be the same for all members of a round.
 ///
 /// # Errors
-/// If a vector's digest is none, or two vectors have one name: a worker could train on one of them while the digest
-/// names the other.
+/// Fails if a vector's digest is malformed or two vectors share a name. With a duplicate name, a worker could
+/// train on one vector while the digest covers the other.
 pub fn task(assignment: &Assignment) -> Result<Digest, SecureError> {
     let mut vectors = masks::Vectors::new();
     for vector in &assignment.vectors {
@@ -59,10 +60,10 @@ pub fn task(assignment: &Assignment) -> Result<Digest, SecureError> {
     Ok(masks::task(&assignment.spec, assignment.lr, assignment.clip_norm, &vectors))
 }
 
-/// Reads an introduction, whose signature is not checked here: see [`Introduction::is_sound`].
+/// Parses a worker's key announcement without verifying its signature. See [`Introduction::is_sound`].
 ///
 /// # Errors
-/// If a key has another length.
+/// Fails if a key has the wrong length.
 pub fn introduction(said: &v1::Introduction) -> Result<Introduction, SecureError> {
     Ok(Introduction {
         worker: said.worker.clone(),
@@ -72,7 +73,7 @@ pub fn introduction(said: &v1::Introduction) -> Result<Introduction, SecureError
     })
 }
 
-/// The message that introduces a worker in a run.
+/// Builds the message that announces a worker's keys for a run.
 pub fn introduce(run: &str, introduction: &Introduction) -> v1::Introduction {
     v1::Introduction {
         run: run.to_owned(),
@@ -83,21 +84,21 @@ pub fn introduce(run: &str, introduction: &Introduction) -> v1::Introduction {
     }
 }
 
-/// The width of integers of so many bits.
+/// Converts a number of bits to a `Width`.
 ///
 /// # Errors
-/// If there is none.
+/// Fails unless `bits` is 32 or 64.
 pub fn width(bits: u32) -> Result<Width, SecureError> {
     let found = [Width::Bits32, Width::Bits64].into_iter().find(|width| u32::from(width.bits()) == bits);
     found.ok_or(SecureError::Width(bits))
 }
 
-/// Width of the integers that a run sums up.
+/// Returns the width of the run's masked integers.
 pub fn width_of(spec: &RunSpec) -> Width {
     if spec.has_narrow_sums() { Width::Bits32 } else { Width::Bits64 }
 }
 
-/// Type under which integers of that width travel.
+/// Returns the element type used to upload integers of this width.
 pub fn element(width: Width) -> ElementType {
     match width {
         Width::Bits32 => ElementType::Ring32,
@@ -105,7 +106,7 @@ pub fn element(width: Width) -> ElementType {
     }
 }
 
-/// The message that tells the members of a round.
+/// Builds the message that announces a round's masking group.
 pub fn mask(circle: &Circle) -> v1::Mask {
     let terms = circle.terms();
     v1::Mask {
@@ -119,11 +120,11 @@ pub fn mask(circle: &Circle) -> v1::Mask {
     }
 }
 
-/// The circle that a coordinator tells. Whether a worker is in it, and whether its owner agrees, is for
-/// [`masks::Participant`] to say; so is whether `task` is what the worker has trained on.
+/// Parses the masking group announced by the coordinator. [`masks::Participant`] then checks that the worker
+/// is a member, that the owner's policy allows the group, and that `task` matches the worker's assignment.
 ///
 /// # Errors
-/// If nobody may take part in such a circle.
+/// Fails if the message is malformed or the group is invalid.
 pub fn circle(told: &v1::Mask) -> Result<Circle, SecureError> {
     let members = told.members.iter().map(introduction).collect::<Result<_, _>>()?;
     let terms = Terms {
@@ -137,21 +138,21 @@ pub fn circle(told: &v1::Mask) -> Result<Circle, SecureError> {
     Ok(Circle::new(terms, members)?)
 }
 
-/// The message that asks for a vote.
+/// Builds the message that requests a vote on the set of updates.
 pub fn close(circle: &Circle, salts: &BTreeMap<usize, Salt>) -> v1::Close {
     let salts = salts.iter().map(|(index, salt)| (*index as u32, salt.to_vec())).collect();
     v1::Close { run: circle.terms().run.clone(), round: circle.terms().round, salts }
 }
 
-/// Salts of the set that is to be summed up, by index.
+/// Returns the salts of the updates to be summed, by member index.
 ///
 /// # Errors
-/// If a salt has another length.
+/// Fails if a salt has the wrong length.
 pub fn salts(told: &v1::Close) -> Result<BTreeMap<usize, Salt>, SecureError> {
     told.salts.iter().map(|(index, salt)| Ok((*index as usize, fixed("salts", salt)?))).collect()
 }
 
-/// The message that asks for shares.
+/// Builds the message that requests unmasking shares.
 pub fn open(circle: &Circle, opening: &Opening) -> v1::Open {
     v1::Open {
         run: circle.terms().run.clone(),
@@ -163,7 +164,7 @@ pub fn open(circle: &Circle, opening: &Opening) -> v1::Open {
     }
 }
 
-/// The messages in which that one travels: that of a large circle is too long for one.
+/// Splits an `Open` message into pieces, because for a large masking group it exceeds the message size limit.
 pub fn pieces(mut whole: v1::Open) -> Vec<v1::Open> {
     let more = whole.sealed.split_off(whole.sealed.len().min(PIECE));
     let run = whole.run.clone();
@@ -183,13 +184,13 @@ pub fn pieces(mut whole: v1::Open) -> Vec<v1::Open> {
     pieces
 }
 
-/// Beginning of a message that travels in several.
+/// Reassembles an `Open` message that was sent in pieces.
 #[derive(Debug, Default)]
 pub struct Pieces(Option<v1::Open>);
 
 impl Pieces {
-    /// Takes the next piece; gives the whole message with its last one. One that is too long is given as it is: it
-    /// opens nothing.
+    /// Adds a piece and returns the whole message after the last one. An oversized message is returned
+    /// incomplete, and cannot unmask anything.
     pub fn join(&mut self, piece: v1::Open) -> Option<v1::Open> {
         let is_next =
             |first: &v1::Open| piece.set.is_empty() && first.run == piece.run && first.round == piece.round;
@@ -209,7 +210,7 @@ impl Pieces {
     }
 }
 
-/// Set, votes and seals with which shares are asked for.
+/// Extracts the update set, the votes and the sealed shares from an `Open` message.
 pub fn opening(told: v1::Open) -> Opening {
     Opening {
         set: told.set.iter().map(|index| *index as usize).collect::<BTreeSet<_>>(),
@@ -281,7 +282,7 @@ mod tests {
         let sent = pieces(whole.clone());
         assert_eq!(sent.iter().map(|piece| piece.rest).collect::<Vec<_>>(), [PIECE as u64 + 7, 7, 0]);
         let mut pieces = Pieces::default();
-        // The first time the line breaks after two of them.
+        // On the first attempt the connection breaks after two pieces.
         let received = sent[..2].iter().chain(&sent).filter_map(|piece| pieces.join(piece.clone()));
         assert_eq!(received.collect::<Vec<_>>(), [whole]);
     }

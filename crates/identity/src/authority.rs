@@ -1,4 +1,4 @@
-//! The federation's own certificate authority: a key, a certificate, and the one way to issue others.
+//! The federation's certificate authority, which issues all other certificates.
 
 use crate::{
     bundle::{self, BundleError},
@@ -16,49 +16,49 @@ use rustls::pki_types::CertificateDer;
 use std::{net::IpAddr, path::Path};
 use time::OffsetDateTime;
 
-/// The host name in every peer's certificate. Peers move, and find each other by addresses that no
-/// certificate could list; what counts is the authority, the role and the name.
+/// The host name in every peer's certificate. Peer addresses change and cannot be listed in a certificate, so
+/// peers are authenticated by authority, role and name instead.
 pub const PEER_HOST: &str = "peer.starling";
 
-/// Clocks of a fleet differ: a certificate is valid from so long before it was issued.
+/// Seconds by which certificates are backdated to tolerate clock skew.
 pub(crate) const SKEW_S: u64 = 300;
 
 /// Why a certificate cannot be issued.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// Not a signing request, or not signed by its own key.
+    /// The signing request is malformed or its signature is invalid.
     #[error("the signing request is refused: {0}")]
     Request(String),
-    /// A host name that cannot stand in a certificate.
-    #[error("`{name}` is no host name and no address: {detail}")]
+    /// The host name is not valid in a certificate.
+    #[error("`{name}` is not a valid host name or IP address: {detail}")]
     Host {
         /// The name given.
         name: String,
-        /// The fault.
+        /// The reason it is invalid.
         detail: String,
     },
-    /// The library failed.
-    #[error("the certificate cannot be made: {0}")]
+    /// The certificate library failed.
+    #[error("the certificate cannot be created: {0}")]
     Make(String),
-    /// The authority's own certificate ends first.
+    /// The authority's certificate expires before the new certificate would become valid.
     #[error(
-        "the authority's certificate ends at {0} (seconds since 1970), too soon; make a new one with \
+        "the authority's certificate expires too soon, at {0} (seconds since 1970); create a new one with \
          `starling ca init`"
     )]
     Expired(u64),
 }
 
-/// Time in which a certificate is valid: seconds since 1970.
+/// The validity period of a certificate, in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// Issued at.
+    /// Time of issue.
     pub from: u64,
-    /// Ends at.
+    /// Time of expiry.
     pub until: u64,
 }
 
 impl Validity {
-    /// The time from `now` on for so many seconds.
+    /// Returns the period that starts at `now` and lasts for `seconds`.
     pub fn lasting(now: u64, seconds: u64) -> Self {
         Self { from: now, until: now.saturating_add(seconds) }
     }
@@ -79,10 +79,10 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// A new authority with a key of its own.
+    /// Creates a self-signed authority with a new key.
     ///
     /// # Errors
-    /// If the library fails.
+    /// Fails if key generation or signing fails.
     pub fn create(name: &str, validity: Validity) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(make)?;
         let mut params = params(name, validity);
@@ -108,10 +108,10 @@ impl Authority {
         Ok(Self { certificate, issuer, since, until })
     }
 
-    /// Reads the file that [`Self::save`] wrote.
+    /// Reads a file written by [`Self::save`].
     ///
     /// # Errors
-    /// Names the file and what is wrong with it.
+    /// Fails if the file is unreadable or invalid. The error names the file.
     pub fn load(file: &Path) -> Result<Self, BundleError> {
         let (key, mut chain) = bundle::read(file)?;
         let wrong = |detail: String| BundleError::Content { file: file.to_owned(), detail };
@@ -132,36 +132,37 @@ impl Authority {
         bundle::create(file, &text)
     }
 
-    /// The certificate that everybody may know.
+    /// Returns the authority's public certificate.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// The certificate that everybody may know, as text.
+    /// Returns the authority's public certificate in PEM.
     pub fn certificate_pem(&self) -> String {
         bundle::pem_of(&self.certificate)
     }
 
-    /// The authority's fingerprint, which a join token carries.
+    /// Returns the authority's fingerprint, which is included in join tokens.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.certificate)
     }
 
-    /// Seconds since 1970 at which the authority began: a clock that shows less is wrong.
+    /// Returns the start of the authority's validity, in seconds since 1970. A clock that shows an earlier
+    /// time is wrong.
     pub fn since(&self) -> u64 {
         self.since
     }
 
-    /// Seconds since 1970 at which the authority ends.
+    /// Returns the authority's expiry time, in seconds since 1970.
     pub fn until(&self) -> u64 {
         self.until
     }
 
-    /// Signs the key of a request. What else the request says is ignored: role and name are decided
-    /// by whoever calls.
+    /// Issues a certificate for the key in a signing request. The rest of the request is ignored, and the
+    /// caller chooses the role and name.
     ///
     /// # Errors
-    /// If the request is not one, or is not signed by the key that it brings.
+    /// Fails if the request is malformed or is not signed by its own key.
     pub fn sign(
         &self,
         request: &[u8],
@@ -174,10 +175,11 @@ impl Authority {
         self.issue(&request.public_key, role, name, &[], validity)
     }
 
-    /// The list with one holder more, whose certificates issued up to `until` (seconds since 1970) are refused.
+    /// Returns a new signed list that also revokes this identity's certificates issued up to `until` (seconds
+    /// since 1970).
     ///
     /// # Errors
-    /// If the library cannot sign.
+    /// Fails if signing fails.
     pub fn revoke(
         &self,
         list: &Revocations,
@@ -225,7 +227,7 @@ impl Authority {
     }
 }
 
-/// The public key of a signing request, for telling two requests of one key from those of two.
+/// Returns the public key of a signing request, so that a repeated request can be recognised.
 ///
 /// # Errors
 /// As for [`Authority::sign`].
@@ -255,7 +257,7 @@ fn params(name: &str, validity: Validity) -> CertificateParams {
         OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(rcgen::date_time_ymd(9999, 1, 1))
     };
     let mut serial: [u8; 16] = random();
-    // Positive, and of full length: the number that people see is the number in the certificate.
+    // Make the serial positive and full-length, so that the displayed number matches the encoded one.
     serial[0] = serial[0] & 0x7f | 0x40;
     let mut distinguished_name = DistinguishedName::new();
     distinguished_name.push(DnType::CommonName, name);

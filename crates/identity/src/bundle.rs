@@ -1,5 +1,5 @@
-//! One file that holds an identity: private key, certificate, and the authority's certificate, in PEM.
-//! One file, because a key and a certificate in two could be replaced one without the other.
+//! An identity file: a private key, its certificate and the authority's certificate, in PEM. They share one
+//! file so that the key and certificate are always replaced together.
 
 use crate::{
     authority::{Authority, AuthorityError, Validity},
@@ -26,7 +26,7 @@ use std::{
 /// Why a file of keys and certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BundleError {
-    /// The file system failed.
+    /// The file could not be read or written.
     #[error("{}: {detail}", file.display())]
     File {
         /// The file.
@@ -39,10 +39,10 @@ pub enum BundleError {
     Content {
         /// The file.
         file: PathBuf,
-        /// The fault.
+        /// The problem with the contents.
         detail: String,
     },
-    /// Others may read the private key.
+    /// Other users can read the private key.
     #[error(
         "{}: others may read this private key (mode {mode:o}, group {group}); run `chmod 600` on it, \
          or `chmod 440` on one that was mounted for a group of this process",
@@ -53,12 +53,12 @@ pub enum BundleError {
         file: PathBuf,
         /// Permission bits.
         mode: u32,
-        /// Number of the file's group.
+        /// Group id of the file.
         group: u32,
     },
 }
 
-/// A key, its certificate and the authority's.
+/// A private key, its certificate and the authority's certificate.
 pub struct Bundle {
     key: String,
     certificate: CertificateDer<'static>,
@@ -73,11 +73,11 @@ impl std::fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// Key and certificate made at once, where the authority lies: for the coordinator itself and for
-    /// the first operator.
+    /// Generates a key and certifies it in one step, on the machine that holds the authority. This is used
+    /// for the coordinator and the first operator.
     ///
     /// # Errors
-    /// If the authority cannot issue it.
+    /// Fails if the authority cannot issue the certificate.
     pub fn issue(
         authority: &Authority,
         role: Role,
@@ -102,10 +102,10 @@ impl Bundle {
         Ok(bundle)
     }
 
-    /// Reads a file; `None` if there is none.
+    /// Reads an identity file. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Names the file and what is wrong with it.
+    /// Fails if the file is unreadable or invalid. The error names the file.
     pub fn load(file: &Path) -> Result<Option<Self>, BundleError> {
         if !file.exists() {
             return Ok(None);
@@ -117,30 +117,30 @@ impl Bundle {
         Self::new(key, certificate, authority).map(Some).map_err(|error| wrong(error.to_string()))
     }
 
-    /// Writes the file, replacing an older one in one step.
+    /// Writes the file, atomically replacing any existing one.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save(&self, file: &Path) -> Result<(), BundleError> {
         let text = [&self.key, &*pem_of(&self.certificate), &*pem_of(&self.authority)].concat();
         replace(file, &text)
     }
 
-    /// Identity in the certificate.
+    /// Returns the identity in the certificate.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The authority that vouches for it, and for its peers.
+    /// Returns the certificate of the issuing authority, which is also used to verify peers.
     pub fn authority(&self) -> &CertificateDer<'static> {
         &self.authority
     }
 
-    /// The certificate for rustls, with the authority's behind it, so that a newcomer who knows only the
-    /// fingerprint can check the chain.
+    /// Returns the key and certificate chain for rustls. The chain includes the authority, so that an
+    /// enrolling client can verify it from the fingerprint alone.
     ///
     /// # Errors
-    /// If the key does not belong to the certificate.
+    /// Fails if the key does not match the certificate.
     pub fn certified(&self) -> Result<Arc<CertifiedKey>, IdentityError> {
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).map_err(library)?;
         let signer = ring::sign::any_supported_type(&key).map_err(library)?;
@@ -150,8 +150,8 @@ impl Bundle {
     }
 }
 
-/// A key that waits for its certificate. Kept in a file beside the identity, so that a worker that dies
-/// between asking and receiving asks again with the same key.
+/// A private key that has no certificate yet. It is stored next to the identity file, so that a worker that
+/// crashes during enrolment retries with the same key.
 pub struct SigningRequest {
     key: KeyPair,
     file: PathBuf,
@@ -164,10 +164,11 @@ impl std::fmt::Debug for SigningRequest {
 }
 
 impl SigningRequest {
-    /// The request for the identity that will be in `file`: the key of an unfinished one, or a new one.
+    /// Opens the request for the identity to be stored in `file`. Reuses the key of an unfinished request, or
+    /// generates a new one.
     ///
     /// # Errors
-    /// If the key cannot be read or written.
+    /// Fails if the key cannot be read or written.
     pub fn open(file: &Path) -> Result<Self, BundleError> {
         let pending = file.with_extension("pending");
         let wrong = |error: rcgen::Error| BundleError::Content {
@@ -185,20 +186,21 @@ impl SigningRequest {
         Ok(Self { key, file: file.to_owned() })
     }
 
-    /// The request (PKCS #10, DER) with the key's own signature.
+    /// Returns the self-signed request (PKCS #10, DER).
     ///
     /// # Errors
-    /// If the library fails.
+    /// Fails if signing fails.
     pub fn der(&self) -> Result<Vec<u8>, IdentityError> {
         let request = CertificateParams::default().serialize_request(&self.key);
         Ok(request.map_err(library)?.der().to_vec())
     }
 
-    /// Puts the answer beside its key, durably, and forgets the request. `trusted` is what the token,
-    /// or the present identity, says of the authority.
+    /// Durably stores the issued certificate with its key, and deletes the pending request. `trusted` is the
+    /// authority's fingerprint from the join token or the current identity.
     ///
     /// # Errors
-    /// If the answer is not for this key or from another authority, or the file cannot be written.
+    /// Fails if the certificate is for a different key or from a different authority, or if the file cannot
+    /// be written.
     pub fn complete(
         self,
         certificate: Vec<u8>,
@@ -224,12 +226,12 @@ fn file_error(file: &Path, error: &std::io::Error) -> BundleError {
     BundleError::File { file: file.to_owned(), detail: error.to_string() }
 }
 
-/// A certificate as text.
+/// Encodes a certificate as PEM.
 pub(crate) fn pem_of(certificate: &CertificateDer<'_>) -> String {
     pem_text("CERTIFICATE", certificate)
 }
 
-/// Bytes in PEM under that label.
+/// Encodes bytes as PEM with the given label.
 pub(crate) fn pem_text(label: &str, bytes: &[u8]) -> String {
     use base64::Engine;
     let text = base64::engine::general_purpose::STANDARD.encode(bytes);
@@ -238,7 +240,7 @@ pub(crate) fn pem_text(label: &str, bytes: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
-/// The private key (PEM) and the certificates of a file.
+/// Reads the private key (PEM) and the certificates from a file.
 pub(crate) fn read(file: &Path) -> Result<(String, Vec<CertificateDer<'static>>), BundleError> {
     let wrong = |detail: String| BundleError::Content { file: file.to_owned(), detail };
     files::refuse_large(file).map_err(|error| file_error(file, &error))?;
@@ -255,16 +257,18 @@ pub(crate) fn read(file: &Path) -> Result<(String, Vec<CertificateDer<'static>>)
     Ok((key, chain))
 }
 
-/// Whether a file is for its owner alone, or for its group as well if that is one of the `trusted`.
+/// Returns whether only the file's owner, and possibly a `trusted` group, can access it.
 fn is_private(mode: u32, group: u32, trusted: &[u32]) -> bool {
     let for_group = mode & 0o070 != 0;
     let for_others = mode & 0o007 != 0;
     !for_others && (!for_group || trusted.contains(&group))
 }
 
-/// Groups that may read a key of this owner: those of the process, for a key that it was given. Kubernetes mounts
-/// secrets so: they belong to root and have mode 0440, and the pod is in their group. A person's own key is for nobody
-/// else, since other people may be in the same group.
+/// Returns the groups that may read a key file owned by `owner`.
+///
+/// For a key provisioned by another user or by root, these are the groups of this process. Kubernetes mounts
+/// secrets this way: owned by root, with mode 0440 and the pod's group. No group may read a user's own key,
+/// because other people may be in that group.
 fn trusted_groups(owner: u32) -> Vec<u32> {
     let me = geteuid();
     if me.as_raw() == owner && !me.is_root() {
@@ -280,7 +284,7 @@ pub(crate) fn create(file: &Path, text: &str) -> Result<(), BundleError> {
     written.map_err(|error| file_error(file, &error))
 }
 
-/// Writes a file that only the owner may read, in the place of an older one.
+/// Atomically writes or replaces a file that only the owner may read.
 fn replace(file: &Path, text: &str) -> Result<(), BundleError> {
     if let Some(dir) = file.parent() {
         fs::create_dir_all(dir).map_err(|error| file_error(dir, &error))?;

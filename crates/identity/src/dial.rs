@@ -1,8 +1,8 @@
-//! How a client's connection is made: a socket from somewhere (the operating system, or a simulated
-//! network), and TLS over it.
+//! Client connections: a socket from the operating system or a simulated network, with TLS on top.
 //!
-//! A host may have several addresses, of which some are silent: an IPv6 address behind a firewall that drops it, or a
-//! machine that is gone. The next one is tried while the first may still answer (RFC 8305).
+//! A host may have addresses that never respond, such as an IPv6 address behind a firewall that drops
+//! packets. The next address is therefore tried while the first attempt is still pending (Happy Eyeballs, RFC
+//! 8305).
 
 use crate::{
     name::{Identity, Role},
@@ -27,21 +27,21 @@ use tokio_rustls::TlsConnector;
 use tonic::codegen::http::Uri;
 use tower::Service;
 
-/// An address that has not answered for so long is no longer waited for alone (RFC 8305, 5).
+/// Delay before the next address is tried concurrently (RFC 8305, section 5).
 const NEXT: Duration = Duration::from_millis(250);
 
-/// Bytes in and out.
+/// A bidirectional byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Socket for T {}
 
 /// Opens sockets.
 pub trait Dial: Send + Sync + fmt::Debug {
-    /// A socket to a host and a port.
+    /// Opens a socket to `host` and `port`.
     fn dial(&self, host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>>;
 }
 
-/// Sockets of the operating system, without Nagle's delay.
+/// Opens operating system TCP sockets with Nagle's algorithm disabled.
 #[derive(Debug, Clone, Copy)]
 pub struct Tcp;
 
@@ -58,7 +58,7 @@ pub(crate) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Addresses of both families in turn, the preferred one first (RFC 8305, 4).
+/// Interleaves IPv4 and IPv6 addresses, starting with the preferred family (RFC 8305, section 4).
 fn in_turn(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut seen = [0; 2];
     let mut numbered: Vec<(usize, SocketAddr)> = addresses
@@ -72,7 +72,8 @@ fn in_turn(addresses: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     numbered.into_iter().map(|(_, address)| address).collect()
 }
 
-/// Connects to the addresses one after the other, each a little after the last or as soon as that has failed.
+/// Returns the first connection to succeed. Each attempt starts after a short delay, or as soon as an earlier
+/// one fails.
 async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut left = addresses.into_iter();
     let mut tries = FuturesUnordered::new();
@@ -91,37 +92,37 @@ async fn first_of(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     }
 }
 
-/// Connector for tonic's endpoints: a socket, with TLS over it when there is a configuration for it.
+/// A connector for tonic endpoints that opens a socket and, if configured, runs TLS over it.
 #[derive(Clone, Debug)]
 pub struct Connector {
     dial: Arc<dyn Dial>,
     tls: Option<Arc<ClientConfig>>,
-    /// Host that the server's certificate must name; absent: the host that is dialled.
+    /// Host name required in the server's certificate. Defaults to the dialled host.
     host: Option<&'static str>,
-    /// Holder of the server's certificate; absent: anybody.
+    /// Role and name required in the server's certificate. `None` accepts any identity.
     holder: Option<(Role, Arc<str>)>,
     revoked: Revoked,
 }
 
 impl Connector {
-    /// A connector with TLS or, knowingly, without.
+    /// Creates a connector. If `tls` is `None`, connections are unencrypted.
     pub fn new(dial: Arc<dyn Dial>, tls: Option<Arc<ClientConfig>>) -> Self {
         Self { dial, tls, host: None, holder: None, revoked: Revoked::default() }
     }
 
-    /// Accepts servers whose certificate names `host`, wherever they are.
+    /// Verifies the server's certificate against `host` instead of the dialled address.
     #[must_use]
     pub fn named(self, host: &'static str) -> Self {
         Self { host: Some(host), ..self }
     }
 
-    /// Refuses servers whose certificate was revoked; a connection ends when that happens.
+    /// Rejects servers with revoked certificates, and closes open connections on revocation.
     #[must_use]
     pub fn except(self, revoked: Revoked) -> Self {
         Self { revoked, ..self }
     }
 
-    /// Accepts nobody but the holder of that role and name.
+    /// Accepts only a server with this role and name.
     #[must_use]
     pub fn to(self, role: Role, name: &str) -> Self {
         Self { holder: Some((role, name.into())), ..self }
@@ -141,7 +142,7 @@ impl Service<Uri> for Connector {
         let Self { dial, tls, host: named, holder, revoked } = self.clone();
         Box::pin(async move {
             let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{uri}: {why}"));
-            // An address of version 6 stands in brackets.
+            // IPv6 addresses are enclosed in brackets.
             let host = uri.host().ok_or_else(|| wrong("no host"))?.trim_matches(['[', ']']).to_owned();
             let port = uri.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
             let socket = dial.dial(host.clone(), port).await?;
@@ -174,7 +175,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(10);
 
-    /// An address that lets nobody in and refuses nobody: its queue is full.
+    /// Returns an address that neither accepts nor refuses connections, because its backlog is full.
     async fn silent() -> (SocketAddr, Vec<TcpStream>, TcpListener) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -1,9 +1,9 @@
-//! Certificates whose time has not come yet, taken nevertheless.
+//! Accepts certificates that are not valid yet, to tolerate wrong clocks.
 //!
-//! A machine without a battery starts in 1970, and a bad time server sends one to the year 2040. Whatever is issued
-//! by a clock that runs ahead, or is looked at by one that runs behind, "is not valid yet", and its holder could not
-//! even ask for another. The authority has signed it, so nobody gains anything by showing it early: its end counts,
-//! its beginning does not.
+//! A machine without a clock battery boots in 1970, and a bad time server can send one to 2040. A certificate
+//! issued by a fast clock, or checked by a slow one, would be rejected as not yet valid, and its holder could
+//! not even renew it. Presenting a properly signed certificate early gives an attacker nothing, so only the
+//! expiry time is enforced.
 
 use crate::Identity;
 use rustls::{
@@ -14,7 +14,7 @@ use rustls::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// The methods of a verifier that judge signatures, in TLS 1.3 alone.
+/// Implements a verifier's signature methods, for TLS 1.3 only.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(
@@ -23,7 +23,7 @@ macro_rules! signatures {
             _: &rustls::pki_types::CertificateDer<'_>,
             _: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::Error::General("TLS 1.2 is not spoken here".into()))
+            Err(rustls::Error::General("TLS 1.2 is not supported".into()))
         }
 
         fn verify_tls13_signature(
@@ -44,14 +44,14 @@ macro_rules! signatures {
 
 pub(crate) use signatures;
 
-/// The time at which a certificate is judged: that of the clock, or the certificate's beginning if that is later.
+/// Returns the time at which to validate a certificate: `now`, or its time of issue if that is later.
 pub(crate) fn judged_at(certificate: &CertificateDer<'_>, now: UnixTime) -> UnixTime {
-    // A certificate that names nobody is refused elsewhere.
+    // A certificate without an identity is rejected elsewhere.
     let issued = Identity::of(certificate).map_or(0, |identity| identity.issued);
     if issued > now.as_secs() { UnixTime::since_unix_epoch(Duration::from_secs(issued)) } else { now }
 }
 
-/// Another verifier, asked at [`judged_at`].
+/// Wraps a verifier and calls it with the time from [`judged_at`].
 #[derive(Debug)]
 pub(crate) struct Early<V: ?Sized>(pub(crate) Arc<V>);
 

@@ -1,49 +1,49 @@
-//! Errors of certificates, lists of revocations and TLS.
+//! Errors for certificates, revocation lists and TLS.
 
-/// Why a certificate, a list of revocations or a TLS setting cannot be used.
+/// The reason a certificate, a revocation list or a TLS configuration cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// The library for certificates or for TLS refuses, in its own words.
+    /// An error message from the certificate or TLS library.
     #[error("{0}")]
     Library(String),
-    /// A certificate that this system did not issue.
+    /// The certificate was not issued by Starling.
     #[error("the certificate names no role")]
     Foreign,
-    /// The holder in a certificate has no role.
+    /// The certificate's identity URI has no role.
     #[error("`{0}` names no role")]
     Holder(String),
-    /// No role has this name.
-    #[error("`{name}` is no role; expected one of {known}")]
+    /// The role name is unknown.
+    #[error("`{name}` is not a role; expected one of {known}")]
     Role {
         /// The name.
         name: String,
         /// Names of all roles.
         known: String,
     },
-    /// A key and a certificate of two identities.
+    /// The private key does not match the certificate.
     #[error("the key does not belong to the certificate")]
     Key,
-    /// A certificate that has run out.
+    /// The certificate has expired.
     #[error("the certificate of {0} has expired")]
     Expired(String),
     /// A certificate that the authority has revoked.
     #[error("the certificate of {0} was revoked")]
     Revoked(String),
-    /// No certificate, where a reader must show one.
+    /// The client sent no certificate, but read access requires one.
     #[error("a certificate of an operator or an observer is needed")]
     NoReader,
-    /// A certificate of somebody who is no reader.
+    /// The certificate's role does not have read access.
     #[error("{0} may not read this; it is for operators and observers")]
     NotForReading(String),
-    /// A list of revocations from somebody else than the authority.
+    /// The revocation list is not signed by the authority.
     #[error("the list of revocations is not signed by this federation's authority")]
     Unsigned,
-    /// A line of a list of revocations that cannot be read.
-    #[error("the list of revocations has a line that is none: `{0}`")]
+    /// A line of the revocation list is malformed.
+    #[error("the list of revocations has a malformed line: `{0}`")]
     Line(String),
 }
 
-/// Words of a library.
+/// Wraps an error from the certificate or TLS library.
 #[allow(clippy::needless_pass_by_value, reason = "passed to map_err")]
 pub(crate) fn library(error: impl std::fmt::Display) -> IdentityError {
     IdentityError::Library(error.to_string())

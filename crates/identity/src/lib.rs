@@ -1,9 +1,9 @@
-//! Identities, and how both ends of a connection prove them: a certificate authority of the federation's own,
-//! one-time join tokens, certificates that carry a role and a name, and TLS 1.3 on either side.
+//! Mutual authentication: a certificate authority per federation, one-time join tokens, certificates that
+//! carry a role and a name, and TLS 1.3 for clients and servers.
 //!
-//! The private key of a worker or an operator is made where it is used and never leaves it: the
-//! authority sees a signing request. A join token carries the authority's fingerprint, so that the
-//! first contact is already checked.
+//! The private key of a worker or an operator is generated on its own machine and never leaves it. The
+//! authority sees only a signing request. A join token includes the authority's fingerprint, so even the
+//! first connection is authenticated.
 
 mod authority;
 mod bundle;
@@ -31,10 +31,10 @@ pub use submitter::{SigningKey, SigningKeyError, SubmitterKey, SubmitterKeyError
 pub use tls::{Current, client, enrolling, server};
 pub use token::{Fingerprint, Token, TokenError};
 
-/// Random bytes from the operating system.
+/// Returns random bytes from the operating system.
 ///
 /// # Panics
-/// If the operating system has none, which no caller could repair.
+/// Panics if the operating system cannot supply entropy.
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the operating system has entropy");

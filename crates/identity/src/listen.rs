@@ -1,5 +1,5 @@
-//! How a server's connections are accepted: sockets from somewhere (the operating system, or a simulated
-//! network), each opened in a task and a time of its own, so that nobody who is slow holds up others.
+//! Accepts server connections from the operating system or a simulated network. Each handshake has its own
+//! task and timeout, so a slow client cannot block others.
 
 use crate::{
     Identity, Socket,
@@ -14,14 +14,14 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// A pause after the operating system could not accept, for instance for want of file descriptors.
+/// Delay after a failed accept, for example when file descriptors run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Source of connections.
 pub trait Listen: Send + 'static {
     /// Socket of a connection.
     type Io: Socket;
-    /// The next connection.
+    /// Accepts the next connection.
     fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Io, SocketAddr)>> + Send;
 }
 
@@ -52,11 +52,11 @@ impl<L: Listen> Accept for L {
     }
 }
 
-/// A listener of any kind behind a pointer: a server that takes it is compiled once, in its own crate.
+/// A type-erased listener, so that a server that uses it is compiled only once, in its own crate.
 pub struct AnyListener(Box<dyn Accept>);
 
 impl AnyListener {
-    /// Hides the kind of a listener.
+    /// Boxes a listener.
     pub fn new(listener: impl Listen) -> Self {
         Self(Box::new(listener))
     }
@@ -76,16 +76,17 @@ impl Listen for AnyListener {
     }
 }
 
-/// Connections that may be opened at the same time, and the time for each.
+/// Limits on connection handshakes.
 #[derive(Debug, Clone, Copy)]
 pub struct Handshakes {
-    /// Number of handshakes.
+    /// Maximum number of concurrent handshakes.
     pub at_once: usize,
-    /// Time for each.
+    /// Timeout for each handshake.
     pub within: Duration,
 }
 
-/// Accepts, opens and hands over until dropped. Whom it does not let in, it complains about.
+/// Accepts connections until dropped, runs `open` on each, and sends the results to `ready`. Failures are
+/// reported through `complain`.
 pub async fn accept<L: Listen, C: Send + 'static, E: Display + Send + 'static, O>(
     mut listener: L,
     handshakes: Handshakes,
@@ -121,10 +122,10 @@ pub async fn accept<L: Listen, C: Send + 'static, E: Display + Send + 'static, O
     }
 }
 
-/// TLS over a socket, and who showed a certificate.
+/// Performs the server's TLS handshake, and returns the stream and the client's identity, if any.
 ///
 /// # Errors
-/// If the handshake fails or the certificate names nobody.
+/// Fails if the handshake fails or the client's certificate has no Starling identity.
 pub async fn secure(
     io: impl Socket,
     tls: Arc<ServerConfig>,
@@ -135,7 +136,7 @@ pub async fn secure(
     Ok((Box::pin(stream), identity))
 }
 
-/// `AsyncWrite` of a connection by that of its field.
+/// Implements `AsyncWrite` for a connection type by delegating to one of its fields.
 #[macro_export]
 macro_rules! writes_to {
     ($connection:ty, $io:ident) => {

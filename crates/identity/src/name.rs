@@ -1,5 +1,5 @@
-//! The holder in a certificate: a role and a name, as a URI of its own in the subject's alternative names,
-//! where no other certificate of the same authority could be mistaken for it.
+//! The identity in a certificate: a role and a name. They are stored as a `starling:` URI in the subject
+//! alternative names, so that other certificates from the same authority cannot be mistaken for an identity.
 
 use crate::{
     authority::SKEW_S,
@@ -10,30 +10,30 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// Role of a holder, which decides what it may do; closed list.
+/// The role of an identity, which determines its permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Trains.
+    /// Trains on local data.
     Worker,
-    /// Steers runs and the fleet.
+    /// Manages runs and the fleet.
     Operator,
-    /// Looks, and changes nothing.
+    /// Has read-only access.
     Observer,
-    /// Serves.
+    /// Serves workers and operators.
     Coordinator,
-    /// Trains with other peers, without a coordinator: serves and calls.
+    /// Trains with other peers without a coordinator, acting as both server and client.
     Peer,
-    /// Speaks for the workers of a region, whose names begin with its own and a dot.
+    /// Acts for the workers of a region, whose names start with the relay's name and a dot.
     Relay,
 }
 
 impl Role {
-    /// All of them.
+    /// All roles.
     pub const ALL: [Self; 6] =
         [Self::Worker, Self::Operator, Self::Observer, Self::Coordinator, Self::Peer, Self::Relay];
 
-    /// The name, as people type it.
+    /// Returns the role's name as used on the command line.
     pub fn label(self) -> &'static str {
         match self {
             Self::Worker => "worker",
@@ -85,22 +85,22 @@ pub struct Identity {
     pub serial: Serial,
     /// Seconds since 1970 at which the certificate was issued.
     pub issued: u64,
-    /// Seconds since 1970 at which it ends.
+    /// Expiry time in seconds since 1970.
     pub not_after: u64,
 }
 
 const SCHEME: &str = "starling:";
 
 impl Identity {
-    /// The URI of a role and a name.
+    /// Returns the URI that encodes a role and a name.
     pub(crate) fn uri(role: Role, name: &str) -> String {
         format!("{SCHEME}{role}/{name}")
     }
 
-    /// Reads a certificate, whose signature is somebody else's business (rustls checks it).
+    /// Extracts the identity from a certificate. It does not verify the signature, which rustls does.
     ///
     /// # Errors
-    /// If it is no certificate, or none of this system's.
+    /// Fails if the certificate is malformed or has no Starling identity.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(library)?;
         let names = parsed.subject_alternative_name().map_err(library)?;

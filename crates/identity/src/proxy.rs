@@ -1,7 +1,7 @@
-//! The way to a coordinator through an HTTP proxy, for sites that have no other way out.
+//! Connects to a coordinator through an HTTP proxy, for sites without direct outbound access.
 //!
-//! The environment names the proxy, as it does for other programs. The proxy opens a tunnel (`CONNECT`, RFC 9110,
-//! 9.3.6), and TLS to the coordinator goes through it: the proxy learns host and port, nothing else.
+//! The usual environment variables select the proxy. TLS to the coordinator runs through a `CONNECT` tunnel
+//! (RFC 9110, section 9.3.6), so the proxy learns only the host and port.
 
 use crate::dial::{Dial, Socket, connect};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -14,21 +14,21 @@ use tokio::{
 };
 use tonic::codegen::http::Uri;
 
-/// Longest answer of a proxy.
+/// Maximum size of a proxy's response headers.
 const ANSWER_BYTES: usize = 16 * 1024;
 const EXPECTED: &str = "expected http://HOST:PORT or http://USER:PASSWORD@HOST:PORT";
 
-/// Sockets of the operating system, through a proxy where one is named for that host.
+/// Opens TCP sockets, through a proxy if one is configured for the host.
 #[derive(Clone, Default)]
 pub struct Outward {
-    /// Address of the proxy; empty: there is none.
+    /// Address of the proxy, or empty if there is none.
     proxy: String,
-    /// Hosts that are reached without it, with commas between.
+    /// Comma-separated hosts that bypass the proxy.
     direct: String,
 }
 
 impl fmt::Debug for Outward {
-    /// Names nothing, because the address may hold a password.
+    /// Omits the fields, because the address may contain a password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Outward")
     }
@@ -45,12 +45,13 @@ impl Outward {
         Self::through(&read("https_proxy"), &read("no_proxy"))
     }
 
-    /// Goes through `proxy`, except to the hosts that `direct` lists. Both are written as in the environment.
+    /// Uses `proxy` for all hosts except those listed in `direct`. The syntax is that of `https_proxy` and
+    /// `no_proxy`.
     pub fn through(proxy: &str, direct: &str) -> Self {
         Self { proxy: proxy.trim().to_owned(), direct: direct.to_ascii_lowercase() }
     }
 
-    /// Whether a host is reached without a proxy; this machine always is.
+    /// Returns whether `host` bypasses the proxy. Loopback hosts always do.
     pub fn is_direct(&self, host: &str) -> bool {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let address = host.parse::<IpAddr>().ok();
@@ -66,14 +67,14 @@ impl Outward {
     }
 }
 
-/// Whether a host is a domain or below it.
+/// Returns whether `host` is `domain` or one of its subdomains.
 fn is_below(host: &str, domain: &str) -> bool {
     let domain = domain.trim_start_matches('*').trim_start_matches('.');
     let rest = host.strip_suffix(domain).filter(|_| !domain.is_empty());
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-/// Whether an address is the one given, or in the network given as ADDRESS/BITS.
+/// Returns whether `address` matches `network`, which is a single address or ADDRESS/BITS.
 fn is_within(address: IpAddr, network: &str) -> bool {
     let (network, bits) = network.split_once('/').unwrap_or((network, "128"));
     let (Ok(network), Ok(bits)) = (network.trim_matches(['[', ']']).parse(), bits.parse::<u32>()) else {
@@ -103,12 +104,12 @@ impl Dial for Outward {
 struct Proxy {
     host: String,
     port: u16,
-    /// User and password, as the proxy wants them.
+    /// Base64-encoded user and password for Basic authentication.
     credentials: Option<String>,
 }
 
 impl Proxy {
-    /// Reads an address. What is wrong with it is told without it, because it may hold a password.
+    /// Parses a proxy address. Errors do not quote it, because it may contain a password.
     fn read(text: &str) -> io::Result<Self> {
         let wrong = |why: &str| {
             io::Error::new(
@@ -117,7 +118,7 @@ impl Proxy {
             )
         };
         let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-        let uri: Uri = whole.parse().map_err(|_| wrong("is no address"))?;
+        let uri: Uri = whole.parse().map_err(|_| wrong("is not a valid address"))?;
         if uri.scheme_str() != Some("http") {
             return Err(wrong("names a proxy that does not speak plain HTTP"));
         }
@@ -151,9 +152,9 @@ impl Proxy {
         let mut answer = Vec::new();
         while !answer.ends_with(b"\r\n\r\n") {
             if answer.len() == ANSWER_BYTES {
-                return Err(io::Error::other("its answer has no end"));
+                return Err(io::Error::other("its response headers are too long"));
             }
-            // One byte at a time, because what follows the answer is the coordinator's.
+            // Read one byte at a time, because the bytes after the headers belong to the tunnel.
             answer.push(stream.read_u8().await?);
         }
         let answer = String::from_utf8_lossy(&answer);

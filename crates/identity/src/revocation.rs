@@ -1,5 +1,5 @@
-//! Certificates that are refused before they end: a list that the authority signs, so that anybody may pass
-//! it on. Peers, who have no coordinator to ask, tell it each other.
+//! Certificate revocation lists. The authority signs each list, so any party can forward it. Peers have no
+//! coordinator to consult and gossip the list to each other.
 
 use crate::{
     error::{IdentityError, library},
@@ -24,7 +24,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 const HEAD: &str = "starling revocations ";
 const SIGNATURE: &str = "signature ";
 
-/// A list of revoked certificates: of each holder, all that were issued up to a moment.
+/// A revocation list. For each listed identity, it revokes all certificates issued up to a given time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revocations {
     number: u64,
@@ -33,10 +33,10 @@ pub struct Revocations {
 }
 
 impl Revocations {
-    /// Reads a list, and believes it only if the authority signed it.
+    /// Parses a list and verifies the authority's signature.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the list is malformed or is not signed by `authority`.
     pub fn read(text: &str, authority: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (body, signature) = text.rsplit_once(SIGNATURE).ok_or(IdentityError::Unsigned)?;
         let signature = unhex(signature.trim_end()).ok_or(IdentityError::Unsigned)?;
@@ -58,7 +58,8 @@ impl Revocations {
         Ok(list)
     }
 
-    /// This list and one holder more, whose certificates issued up to `until` (seconds since 1970) are refused.
+    /// Returns an unsigned copy that also revokes this identity's certificates issued up to `until` (seconds
+    /// since 1970).
     pub(crate) fn with(&self, role: Role, name: &str, until: u64) -> Self {
         let mut next = Self { number: self.number + 1, until: self.until.clone(), text: String::new() };
         let known = next.until.entry((role, name.to_owned())).or_insert(until);
@@ -66,7 +67,7 @@ impl Revocations {
         next
     }
 
-    /// Text that is signed.
+    /// Returns the text that the signature covers.
     pub(crate) fn body(&self) -> String {
         let mut body = format!("{HEAD}{}\n", self.number);
         for ((role, name), until) in &self.until {
@@ -75,33 +76,33 @@ impl Revocations {
         body
     }
 
-    /// The list with its signature.
+    /// Attaches the signature.
     pub(crate) fn signed(mut self, signature: &[u8]) -> Self {
         self.text = format!("{}{SIGNATURE}{}\n", self.body(), hex(signature));
         self
     }
 
-    /// Text that is passed on; empty if nothing was ever revoked.
+    /// Returns the signed text for distribution. It is empty if nothing has been revoked.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Grows with each revocation: of two lists the one with the higher number counts.
+    /// Returns the sequence number, which grows with each revocation. The list with the higher number wins.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether this certificate is refused.
+    /// Returns whether this certificate is revoked.
     pub fn refuses(&self, who: &Identity) -> bool {
         self.until(who.role, &who.name).is_some_and(|until| who.issued <= until)
     }
 
-    /// Until when certificates of a holder are refused.
+    /// Returns the time of issue up to which this identity's certificates are revoked.
     pub fn until(&self, role: Role, name: &str) -> Option<u64> {
         self.until.get(&(role, name.to_owned())).copied()
     }
 
-    /// All holders of a role of whom something is revoked.
+    /// Returns the names with this role that have revoked certificates.
     pub fn names(&self, role: Role) -> impl Iterator<Item = &str> {
         self.until.keys().filter(move |(of, _)| *of == role).map(|(_, name)| name.as_str())
     }
@@ -131,12 +132,12 @@ impl Default for Revoked {
 }
 
 impl Revoked {
-    /// The list.
+    /// Returns the current list.
     pub fn list(&self) -> Arc<Revocations> {
         Arc::clone(&self.0.borrow())
     }
 
-    /// Takes a list; false if one at least as new is known.
+    /// Installs `list` if it is newer than the current one. Returns whether it was installed.
     pub fn take(&self, list: Revocations) -> bool {
         self.0.send_if_modified(|known| {
             let newer = list.number > known.number;
@@ -147,20 +148,20 @@ impl Revoked {
         })
     }
 
-    /// Whether a certificate is refused.
+    /// Checks that a certificate is not revoked.
     ///
     /// # Errors
-    /// [`IdentityError::Revoked`] if so.
+    /// Returns [`IdentityError::Revoked`] if it is.
     pub fn check(&self, who: &Identity) -> Result<(), IdentityError> {
         if self.0.borrow().refuses(who) { Err(IdentityError::Revoked(who.to_string())) } else { Ok(()) }
     }
 
-    /// A connection that ends when the certificate at its other end is revoked.
+    /// Wraps a connection so that it fails once the remote certificate is revoked.
     pub fn guard<S>(&self, io: S, who: Identity) -> Guarded<S> {
         let mut changes = self.0.subscribe();
         let cut = async move {
             if changes.wait_for(|list| list.refuses(&who)).await.is_err() {
-                // Nobody will tell of a revocation any more.
+                // The sender was dropped, so no further revocation can arrive.
                 std::future::pending::<()>().await;
             }
         };
@@ -168,10 +169,10 @@ impl Revoked {
     }
 }
 
-/// See [`Revoked::guard`].
+/// A connection that fails when the remote certificate is revoked. See [`Revoked::guard`].
 pub struct Guarded<S> {
     io: S,
-    /// `None` once it was cut.
+    /// Completes on revocation. `None` once the connection has been cut.
     cut: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 

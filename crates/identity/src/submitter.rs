@@ -48,7 +48,7 @@ impl FromStr for SubmitterKey {
 
     fn from_str(text: &str) -> Result<Self, SubmitterKeyError> {
         let digits = text.strip_prefix(KEY_PREFIX).ok_or(SubmitterKeyError)?;
-        // A hash is parsed from exactly 32 bytes in hexadecimal.
+        // `blake3::Hash` is used only as a parser for exactly 32 hexadecimal bytes.
         blake3::Hash::from_hex(digits).map(|bytes| Self(*bytes.as_bytes())).map_err(|_| SubmitterKeyError)
     }
 }
@@ -63,7 +63,7 @@ pub enum SigningKeyError {
     /// The file cannot be read or written, or other users can read it.
     #[error(transparent)]
     File(BundleError),
-    /// The file holds something else.
+    /// The file does not contain an Ed25519 private key.
     #[error("{} holds no Ed25519 private key; `starling run key create --to FILE` creates one", .0.display())]
     Content(PathBuf),
 }

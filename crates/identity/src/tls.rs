@@ -1,6 +1,6 @@
-//! TLS 1.3 on both sides, with the federation's authority as the only root.
+//! TLS 1.3 configuration for clients and servers, with the federation's authority as the only trust root.
 //!
-//! No session is resumed: a resumed one would skip the check of the client's certificate.
+//! Session resumption is disabled, because it would skip verification of the client's certificate.
 
 use crate::{
     Identity,
@@ -28,29 +28,29 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 const HTTP_2: &[u8] = b"h2";
 
-/// The certificate that is shown from now on: it may be renewed while connections are open.
+/// The certificate presented in new handshakes. It can be replaced while connections are open.
 #[derive(Debug)]
 pub struct Current(RwLock<Arc<CertifiedKey>>);
 
 impl Current {
-    /// Shows a bundle's certificate.
+    /// Presents the certificate of `bundle`.
     ///
     /// # Errors
-    /// If its key does not belong to it.
+    /// Fails if the key does not match the certificate.
     pub fn new(bundle: &Bundle) -> Result<Arc<Self>, IdentityError> {
         Ok(Arc::new(Self(RwLock::new(bundle.certified()?))))
     }
 
-    /// Shows another one in connections that are made from now on.
+    /// Switches to the certificate of `bundle` for future connections.
     ///
     /// # Errors
-    /// If its key does not belong to it.
+    /// Fails if the key does not match the certificate.
     pub fn replace(&self, bundle: &Bundle) -> Result<(), IdentityError> {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = bundle.certified()?;
         Ok(())
     }
 
-    /// Holder of the certificate that is shown, and when it ends; `None` if it names nobody.
+    /// Returns the identity and expiry time in the current certificate, or `None` if it has no identity.
     pub fn identity(&self) -> Option<Identity> {
         Identity::of(self.get().cert.first()?).ok()
     }
@@ -86,11 +86,11 @@ fn roots(authority: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, Error> {
     Ok(Arc::new(roots))
 }
 
-/// Configuration of a server. A client may come without a certificate (health, enrolment); one that shows a
-/// foreign or an expired one is refused in the handshake.
+/// Builds a server configuration. Clients may connect without a certificate, for health checks and enrolment.
+/// An untrusted or expired certificate fails the handshake.
 ///
 /// # Errors
-/// If the authority's certificate cannot be a root.
+/// Fails if the authority's certificate is not a valid trust root.
 pub fn server(
     current: Arc<Current>,
     authority: &CertificateDer<'_>,
@@ -111,10 +111,10 @@ pub fn server(
     Ok(Arc::new(config))
 }
 
-/// Configuration of a client that has an identity.
+/// Builds the configuration of an enrolled client.
 ///
 /// # Errors
-/// If the authority's certificate cannot be a root.
+/// Fails if the authority's certificate is not a valid trust root.
 pub fn client(
     current: Arc<Current>,
     authority: &CertificateDer<'_>,
@@ -132,10 +132,10 @@ pub fn client(
     Ok(Arc::new(config))
 }
 
-/// Configuration of a client that knows no more than the authority's fingerprint.
+/// Builds the configuration of an enrolling client, which knows only the authority's fingerprint.
 ///
 /// # Errors
-/// If the library refuses the settings.
+/// Fails if rustls rejects the settings.
 pub fn enrolling(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
@@ -148,8 +148,8 @@ pub fn enrolling(authority: Fingerprint) -> Result<Arc<ClientConfig>, IdentityEr
     Ok(Arc::new(config))
 }
 
-/// Accepts what an authority of the expected fingerprint vouches for; the server sends its authority's
-/// certificate along.
+/// Accepts certificates issued by the authority with the pinned fingerprint. The server sends the authority's
+/// certificate in its chain.
 #[derive(Debug)]
 struct Pinned {
     authority: Fingerprint,

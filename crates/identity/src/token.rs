@@ -1,7 +1,7 @@
-//! A join token: what lets a machine that has no certificate ask for one, once.
+//! Join tokens, which let a machine without a certificate request one.
 //!
-//! `starling1.ID.SECRET.FINGERPRINT`: the coordinator keeps the digest of the secret only; the
-//! fingerprint of the authority lets the newcomer check whom it talks to before it shows the secret.
+//! The format is `starling1.ID.SECRET.FINGERPRINT`. The coordinator stores only a digest of the secret. The
+//! authority's fingerprint lets the enrolling machine authenticate the server before it sends the secret.
 
 use crate::{name::hex, random};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -14,7 +14,7 @@ const PREFIX: &str = "starling1";
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    /// The fingerprint of a certificate (DER).
+    /// Computes the fingerprint of a DER certificate.
     pub fn of(certificate: &[u8]) -> Self {
         Self(*blake3::hash(certificate).as_bytes())
     }
@@ -26,12 +26,12 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// Why a text is no token.
+/// The error returned for a malformed join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this is no join token: {0}; expected the whole text that `starling token create` printed")]
+#[error("this is not a join token: {0}; expected the whole text that `starling token create` printed")]
 pub struct TokenError(&'static str);
 
-/// A join token. Never printed by `Debug`.
+/// A join token. `Debug` prints only its id.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     id: [u8; 8],
@@ -46,32 +46,32 @@ impl fmt::Debug for Token {
 }
 
 impl Token {
-    /// A new token of an authority.
+    /// Generates a random token for an authority.
     pub fn create(authority: Fingerprint) -> Self {
         Self { id: random(), secret: random(), authority }
     }
 
-    /// Id of the token; no secret.
+    /// Returns the token's id, which is not secret.
     pub fn id(&self) -> String {
         hex(&self.id)
     }
 
-    /// The secret, for the coordinator.
+    /// Returns the secret to send to the coordinator.
     pub fn secret(&self) -> &[u8] {
         &self.secret
     }
 
-    /// Digest of a secret, which the coordinator keeps.
+    /// Returns the digest of a secret, as stored by the coordinator.
     pub fn digest(secret: &[u8]) -> String {
         blake3::hash(secret).to_string()
     }
 
-    /// The authority that it belongs to.
+    /// Returns the fingerprint of the token's authority.
     pub fn authority(&self) -> Fingerprint {
         self.authority
     }
 
-    /// The text that is given to the newcomer.
+    /// Returns the full token, including its secret, to give to the enrolling machine.
     pub fn text(&self) -> String {
         format!("{PREFIX}.{}.{}.{}", hex(&self.id), hex(&self.secret), self.authority)
     }

@@ -1,4 +1,4 @@
-//! The best round of a run, as lines and events name it.
+//! The best round of a run, as reported in metrics records and events.
 
 use super::{Metrics, RunEvent};
 use algorithms::evaluation::{ACCURACY, Criterion, LOSS, Scored, TRAIN_LOSS};
@@ -8,24 +8,25 @@ use spec::EvaluationSpec;
 /// The best evaluated round so far.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BestRound {
-    /// The round, from 0.
+    /// Zero-based round number.
     pub round: u64,
-    /// Metric by which the round is the best.
+    /// Name of the metric used to rank rounds.
     pub metric: String,
     /// Value of the metric for the round's model.
     pub value: f64,
 }
 
 impl BestRound {
-    /// A round that was found by that criterion.
+    /// Creates the record of a round selected by `criterion`.
     pub fn new(criterion: &Criterion, found: Scored) -> Self {
         Self { round: found.round, metric: criterion.metric.clone(), value: found.value }
     }
 }
 
 impl Metrics {
-    /// The value that the run file's `best` asks for: from the workers' evaluation if the run has one, else
-    /// from the coordinator's own. `None`: the round was not evaluated, or it is not asked for.
+    /// Returns the value of the metric named by the run file's `best`. It comes from federated evaluation if
+    /// the run uses it, and otherwise from the coordinator's evaluation. Returns `None` if the round was not
+    /// evaluated or `best` is not set.
     pub fn judged_by(&self, evaluation: &EvaluationSpec) -> Option<f64> {
         match (evaluation.best.as_ref()?.metric.as_str(), evaluation.federated) {
             (TRAIN_LOSS, _) => self.train_loss,
@@ -37,8 +38,8 @@ impl Metrics {
         }
     }
 
-    /// The event to tell if this is the first evaluation, and the metric of the run file's `best` is not
-    /// among those that it found: a misspelt name, or one that the model does not measure.
+    /// Returns a warning event if this is the first evaluation and it lacks the metric named by `best`.
+    /// Either the name is misspelt or the model does not report that metric.
     pub fn missing(&self, evaluation: &EvaluationSpec) -> Option<RunEvent> {
         let metric = &evaluation.best.as_ref()?.metric;
         let usual = if evaluation.federated {

@@ -1,4 +1,4 @@
-//! Events of a run, as a log that people, programs and metrics read: the operator's only truth.
+//! The event log of a run. It is the authoritative record that operators, tools and metrics all read.
 
 mod best;
 
@@ -19,11 +19,11 @@ pub enum RunEvent {
         /// The run's name.
         name: String,
     },
-    /// No round can open.
+    /// Too few workers are available to open a round.
     Waiting {
         /// Eligible workers that are connected.
         eligible: usize,
-        /// How many are needed.
+        /// Number of workers required.
         needed: usize,
     },
     /// A worker waits for its owner to approve the run.
@@ -43,63 +43,63 @@ pub enum RunEvent {
         /// Reason that the worker gave.
         detail: String,
     },
-    /// A round began.
+    /// A round started.
     RoundOpened {
-        /// The round, from 0.
+        /// Zero-based round number.
         round: u64,
         /// Workers that take part.
         cohort: Vec<String>,
         /// Seconds until its deadline.
         deadline_s: u64,
     },
-    /// An update was counted.
+    /// An update was accepted for aggregation.
     UpdateApplied {
         /// The round.
         round: u64,
         /// Worker that sent it.
         worker: String,
-        /// Training examples: the update's weight.
+        /// Number of training examples, which is the update's weight.
         examples: u64,
         /// Mean training loss.
         train_loss: Option<f64>,
         /// Seconds of training.
         seconds: f64,
     },
-    /// An update is in the buffer of a run without rounds: durable, and part of the version that is open.
-    /// With the versions' models these lines say all that a model is a function of.
+    /// An asynchronous run durably buffered an update for the open model version. These events and the
+    /// earlier model versions together record every input of the next version.
     UpdateBuffered {
-        /// The open version.
+        /// The open model version.
         round: u64,
         /// Worker that sent it.
         worker: String,
-        /// The version that it was trained on.
+        /// The model version that the update was trained on.
         version: u64,
-        /// Versions between the two.
+        /// Difference between the open version and `version`.
         staleness: u64,
-        /// Weight for that staleness: `s(τ)`, or `α s(τ)`.
+        /// Staleness weight: `s(τ)`, or `α s(τ)`.
         weight: f64,
-        /// Training examples: the update's weight in the mean.
+        /// Number of training examples, which is the update's weight in the mean.
         examples: u64,
         /// Mean training loss.
         train_loss: Option<f64>,
         /// Seconds of training.
         seconds: f64,
-        /// Digest of the update's values as they were read.
+        /// Digest of the update's decoded values.
         digest: Digest,
-        /// Updates in the buffer with it.
+        /// Number of buffered updates, including this one.
         buffered: usize,
-        /// Updates that make a version.
+        /// Number of updates required for a new version.
         buffer_size: usize,
     },
-    /// An update was not counted, and why.
+    /// An update was rejected.
     UpdateRejected {
-        /// The round that it was for.
+        /// The round that the update was sent for.
         round: u64,
         /// Worker that sent it.
         worker: String,
-        /// Reason, from the closed list.
+        /// Label of the `RejectReason`.
         reason: String,
-        /// Details of the fault.
+        /// Human-readable details.
         detail: String,
     },
     /// A worker cannot take part in the round.
@@ -108,9 +108,9 @@ pub enum RunEvent {
         round: u64,
         /// Name of the worker.
         worker: String,
-        /// Reason, from the closed list.
+        /// Label of the `DeclineReason`.
         reason: String,
-        /// Details of the reason.
+        /// Human-readable details.
         detail: String,
     },
     /// A cohort member's connection is lost.
@@ -120,7 +120,7 @@ pub enum RunEvent {
         /// Name of the worker.
         worker: String,
     },
-    /// A cohort member is back.
+    /// A cohort member reconnected.
     WorkerReturned {
         /// The round.
         round: u64,
@@ -133,88 +133,89 @@ pub enum RunEvent {
         round: u64,
         /// Name of the worker.
         worker: String,
-        /// Seconds since it was asked or last moved.
+        /// Seconds since the worker was assigned or last made progress.
         seconds: u64,
     },
-    /// The round's deadline passed without these workers.
+    /// These workers missed the round's deadline.
     Late {
         /// The round.
         round: u64,
         /// Names of the workers.
         workers: Vec<String>,
-        /// Late workers that are connected and make no progress; the others are slow, or lost.
+        /// Late workers that are connected but make no progress. The others are slow or disconnected.
         #[serde(default)]
         stuck: Vec<String>,
     },
-    /// The deadline passed with too few updates; the round goes on with substitutes.
+    /// The deadline passed with too few updates. The round continues with substitute workers.
     RoundShort {
         /// The round.
         round: u64,
-        /// Updates counted so far.
+        /// Number of updates accepted so far.
         updates: usize,
-        /// How many are needed.
+        /// Number of updates required.
         needed: usize,
-        /// Workers asked in addition.
+        /// Workers added to the cohort.
         substitutes: Vec<String>,
     },
-    /// A secure round has its updates, and workers have not yet helped to take the masks off their sum.
+    /// A secure aggregation round has its updates and is waiting for workers to help unmask their sum.
     MasksAwaited {
         /// The round.
         round: u64,
-        /// Workers that can help and have not.
+        /// Helpers that have not responded yet.
         workers: Vec<String>,
-        /// How many of them are needed.
+        /// Number of those helpers that must still respond.
         needed: usize,
     },
-    /// A secure round is committed without a change: its updates could not be summed up.
+    /// A secure aggregation round was committed with an unchanged model, because its updates could not be
+    /// summed.
     RoundVoid {
         /// The round.
         round: u64,
-        /// Reason, in words.
+        /// Human-readable reason.
         reason: String,
     },
     /// A worker may not send updates until an operator releases it.
     Quarantined {
         /// Name of the worker.
         worker: String,
-        /// Rejections in a row.
+        /// Number of consecutive rejections.
         rejections: u32,
     },
-    /// A round is durable.
+    /// A round was committed to durable storage.
     RoundCommitted {
         /// The round.
         round: u64,
-        /// Updates counted.
+        /// Number of updates aggregated.
         participants: usize,
         /// Digest of the new model.
         model_digest: Digest,
     },
-    /// The line of `metrics.jsonl` of a round: published when its evaluation is done.
+    /// A round's record in `metrics.jsonl`, published once its evaluation finishes.
     RoundMetrics {
-        /// The line.
+        /// The metrics record.
         metrics: Box<Metrics>,
     },
-    /// The first evaluation did not tell what the run file's `best` asks for.
+    /// The first evaluation did not report the metric named by the run file's `best`.
     MetricMissing {
         /// The round.
         round: u64,
         /// The metric that `best` names.
         metric: String,
-        /// Names of the metrics that were told.
+        /// Names of the metrics that were reported.
         measured: Vec<String>,
     },
-    /// The sites have told what their data look like, and one schema fits all.
+    /// Schema negotiation finished with one schema that fits the data of every site.
     SchemaAgreed {
-        /// Sites that told.
+        /// Sites that described their data.
         sites: Vec<String>,
-        /// Columns of a table that the inputs are made of; 0 for images and text.
+        /// Number of table columns used as features, or 0 for images and text.
         #[serde(default)]
         columns: usize,
-        /// Inputs of the model.
+        /// Number of model inputs.
         inputs: usize,
-        /// Name of what is predicted, such as a column; empty for images.
+        /// Name of the prediction target, such as a column. Empty for images.
         predicts: String,
-        /// Classes, in the order of their numbers; none for numbers and text.
+        /// Class names in index order. Empty for regression and text.
         classes: Vec<String>,
         /// Notes for the sites' owners.
         notes: Vec<String>,
@@ -223,10 +224,10 @@ pub enum RunEvent {
     Paused {},
     /// An operator resumed the run, or the coordinator restarted.
     Resumed {
-        /// The round that goes on.
+        /// The round at which the run resumes.
         round: u64,
     },
-    /// All rounds are committed, or the run has stopped before its last one.
+    /// All rounds are committed, or the run stopped early.
     Finished {
         /// Rounds committed.
         rounds: u64,
@@ -235,74 +236,74 @@ pub enum RunEvent {
         /// Reason for an early stop.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
-        /// The best round, in a run that asks for it.
+        /// The best round, if the run tracks one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         best: Option<BestRound>,
     },
     /// An operator cancelled the run.
     Cancelled {},
-    /// The privacy budget is spent; the last committed model stands.
+    /// The privacy budget is exhausted. The last committed model is final.
     Exhausted {
         /// Rounds committed.
         rounds: u64,
-        /// Reason that the gate gave.
+        /// Reason that the privacy check refused another round.
         reason: String,
         /// Digest of the final model.
         model_digest: Digest,
     },
-    /// The run cannot go on.
+    /// The run failed and cannot continue.
     Failed {
         /// Reason of the failure.
         reason: String,
     },
-    /// A worker was asked for the model that the run begins with.
+    /// A worker was asked for the run's initial model.
     ModelRequested {
         /// Name of the worker.
         worker: String,
     },
-    /// The model of the run has arrived: it is known what is trained.
+    /// The initial model was received, so the trainable tensors are now known.
     ModelReceived {
-        /// Worker whose model it is.
+        /// Worker that supplied the model.
         worker: String,
-        /// Scalars that are trained.
+        /// Number of trainable parameters.
         parameters: u64,
-        /// Digest of the first weights.
+        /// Digest of the initial weights.
         model_digest: Digest,
     },
-    /// A finished run goes on.
+    /// A finished run was extended with more rounds.
     Extended {
-        /// Rounds that are due now, with those that were committed.
+        /// New total number of rounds, including those already committed.
         rounds: u64,
     },
-    /// Every worker begins with an empty client state.
+    /// Every worker restarts with an empty client state.
     StatesReset {
-        /// The first round of which that is so.
+        /// The first round that uses the empty states.
         round: u64,
-        /// Reason.
+        /// Reason for the reset.
         reason: String,
     },
-    /// The run is another one that is trained again without one of its workers.
+    /// This run retrains an earlier run without one of its workers (client unlearning).
     TrainedAgain {
-        /// Id of the other run.
+        /// Id of the earlier run.
         run: String,
-        /// Name of the worker.
+        /// Name of the excluded worker.
         worker: String,
-        /// The first round that is trained again.
+        /// The first round that is retrained.
         round: u64,
     },
-    /// The run was trained again without one of its workers, and the new run has taken its place.
+    /// This run was replaced by a new run, retrained without one of its workers.
     Replaced {
         /// Id of the new run.
         by: String,
-        /// Name of the worker.
+        /// Name of the excluded worker.
         worker: String,
-        /// Vectors of this run that were deleted.
+        /// Number of this run's vectors that were deleted.
         deleted: usize,
     },
 }
 
 impl RunEvent {
-    /// Whether nothing follows.
+    /// Returns whether this event ends the run.
     pub fn is_last(&self) -> bool {
         matches!(
             self,
@@ -311,53 +312,54 @@ impl RunEvent {
     }
 }
 
-/// One line of `metrics.jsonl`.
+/// The metrics of one round, stored as one line of `metrics.jsonl`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Metrics {
-    /// The round, from 0.
+    /// Zero-based round number.
     pub round: u64,
     /// Seconds from opening to commit.
     pub seconds: f64,
-    /// Updates counted; 0, as the next and the bytes, where a private run does not tell who took part.
+    /// Number of updates aggregated. This field, `rejected` and the byte counts are 0 if a private run hides
+    /// participation.
     pub participants: usize,
     /// Updates rejected during the round.
     pub rejected: usize,
-    /// Mean training loss of the counted updates, by examples.
+    /// Mean training loss of the aggregated updates, weighted by example count.
     pub train_loss: Option<f64>,
     /// Mean loss on the coordinator's held-out set.
     pub eval_loss: Option<f64>,
-    /// Share of right predictions on the coordinator's held-out set.
+    /// Accuracy on the coordinator's held-out set.
     pub eval_accuracy: Option<f64>,
-    /// Mean loss on the workers' held-out sets, by predictions.
+    /// Mean loss on the workers' held-out sets, weighted by prediction count.
     pub federated_loss: Option<f64>,
-    /// Share of right predictions on the workers' held-out sets.
+    /// Accuracy on the workers' held-out sets.
     pub federated_accuracy: Option<f64>,
-    /// How the workers fare, each on its own held-out set.
+    /// Distribution of scores across workers, each evaluated on its own held-out set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clients: Option<Box<ClientScores>>,
-    /// Metrics that the model names itself, but for loss and accuracy, which are above: on the workers' held-out sets
-    /// where they evaluate, else on the coordinator's.
+    /// Custom metrics of the model, excluding loss and accuracy. They come from the workers' held-out sets
+    /// under federated evaluation, and otherwise from the coordinator's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub eval_metrics: BTreeMap<String, f64>,
-    /// How the workers fare by each metric that the model names itself, every worker counted alike.
+    /// Distribution of each custom metric across workers, with equal weight per worker.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub client_metrics: BTreeMap<String, Spread>,
-    /// Scores of each worker whose owner lets them be shown under its name.
+    /// Per-worker scores, for workers whose owners allow them to be shown by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub by_worker: BTreeMap<String, WorkerScores>,
-    /// The best round so far, once one was evaluated, in a run that asks for it.
+    /// The best evaluated round so far, if the run tracks one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub best: Option<BestRound>,
     /// Payload bytes sent to workers in the round.
     pub bytes_down: u64,
     /// Payload bytes received from workers in the round.
     pub bytes_up: u64,
-    /// How good the averages of the model are that the run keeps (`ema`, `swa`), where the model was evaluated.
+    /// Scores of the run's averaged models (`ema`, `swa`), in rounds with an evaluation.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub averages: BTreeMap<String, AverageMetrics>,
-    /// Privacy spent so far; null: the run has no privacy guarantee.
+    /// Privacy budget ε spent so far, or null if the run has no privacy guarantee.
     pub epsilon: Option<f64>,
-    /// How old updates were and how fast they came; only in a run without rounds.
+    /// Staleness and arrival rate of updates. Present only in asynchronous runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asynchronous: Option<Asynchrony>,
     /// Digest of the model after the round.
@@ -365,7 +367,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// A line that tells of nothing but the round and its model.
+    /// Creates a record that has only a round number and a model digest.
     pub fn new(round: u64, model_digest: Digest) -> Self {
         Self {
             round,
@@ -392,14 +394,15 @@ impl Metrics {
     }
 }
 
-/// How the workers fare that evaluated a model, each on its own held-out set. Numbers over workers alone.
+/// Summary of a federated evaluation across workers. It contains aggregates only, never the scores of a named
+/// worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClientScores {
-    /// Accuracy, every worker counted alike.
+    /// Distribution of accuracy, with equal weight per worker.
     pub accuracy: Spread,
-    /// Mean loss, every worker counted alike.
+    /// Distribution of mean loss, with equal weight per worker.
     pub loss: Spread,
-    /// Scores of the personal models, in a run that has them.
+    /// Scores of the personalised models, if the run has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub personal: Option<PersonalScores>,
     /// Top-1 calibration over all predictions, if the run asks for details.
@@ -408,51 +411,52 @@ pub struct ClientScores {
     /// Counts of (label, prediction) over all predictions, if the run asks for details.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confusion: Option<Confusion>,
-    /// Area under the ROC curve of each class over all predictions, if the run asks for details and has few classes;
-    /// null where only one kind of example was seen.
+    /// Area under the ROC curve of each class over all predictions, if the run asks for details and has few
+    /// classes. An entry is null if the class had only positive or only negative examples.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auc: Vec<Option<f64>>,
 }
 
-/// How a model does on one worker's held-out set.
+/// Scores of a model on one worker's held-out set.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct WorkerScores {
-    /// Accuracy, loss and the metrics that the model names itself, as far as it has them.
+    /// Accuracy, loss and custom metrics, where the model reports them.
     pub metrics: BTreeMap<String, f64>,
     /// Counts of (label, prediction), if the run asks for details and has few classes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confusion: Option<Confusion>,
-    /// Area under the ROC curve of each class, beside these counts; null where only one kind of example was seen.
+    /// Area under the ROC curve of each class, reported together with `confusion`. An entry is null if the
+    /// class had only positive or only negative examples.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auc: Vec<Option<f64>>,
 }
 
-/// How personal models do, each on its worker's held-out set.
+/// Scores of the personalised models, each on its worker's held-out set.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PersonalScores {
-    /// Share of right predictions, by predictions.
+    /// Accuracy over all predictions.
     pub mean_accuracy: f64,
-    /// Mean loss, by predictions.
+    /// Mean loss over all predictions.
     pub mean_loss: f64,
-    /// Accuracy, every worker counted alike.
+    /// Distribution of accuracy, with equal weight per worker.
     pub accuracy: Spread,
-    /// Mean loss, every worker counted alike.
+    /// Distribution of mean loss, with equal weight per worker.
     pub loss: Spread,
 }
 
-/// How good an average of the model is.
+/// Scores of an averaged model (`ema` or `swa`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct AverageMetrics {
     /// Mean loss on the coordinator's held-out set.
     pub eval_loss: Option<f64>,
-    /// Share of right predictions on the coordinator's held-out set.
+    /// Accuracy on the coordinator's held-out set.
     pub eval_accuracy: Option<f64>,
 }
 
-/// Staleness and pace of the updates of a version that a buffer made.
+/// Staleness and arrival rate of the updates in one model version of an asynchronous run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Asynchrony {
-    /// How many updates were how many versions behind: (staleness, updates), in order.
+    /// Histogram of `(staleness, number of updates)`, sorted by staleness.
     pub staleness: Vec<(u64, usize)>,
     /// Mean staleness.
     pub mean_staleness: f64,
@@ -460,6 +464,6 @@ pub struct Asynchrony {
     pub max_staleness: u64,
     /// Workers that were training when the version was committed.
     pub training: usize,
-    /// Updates counted in a second, over the time in which the version was open.
+    /// Updates accepted per second while the version was open.
     pub updates_per_s: f64,
 }

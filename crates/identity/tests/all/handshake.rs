@@ -1,4 +1,4 @@
-//! Admission: both ends over a pipe, with every certificate that somebody could come with.
+//! Tests TLS handshakes over an in-memory pipe, with valid and invalid certificates on both sides.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
@@ -41,7 +41,7 @@ fn asking(root: &Authority, bundle: &Bundle) -> Arc<ClientConfig> {
     client(Current::new(bundle).unwrap(), root.certificate()).unwrap()
 }
 
-/// The client that the server saw, or the complaint of either side.
+/// Runs a handshake. Returns the client identity that the server saw, or the error from either side.
 async fn shake(
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
@@ -59,7 +59,7 @@ async fn shake(
     let ask = async {
         let mut stream =
             TlsConnector::from(client).connect(name, b).await.map_err(|e| format!("client: {e}"))?;
-        // With TLS 1.3 a client hears only here that its certificate was refused.
+        // In TLS 1.3 the client learns of a rejected certificate only on its first read.
         stream.read_u8().await.map_err(|e| format!("client: {e}"))
     };
     let (seen, heard) = tokio::join!(serve, ask);
@@ -95,7 +95,7 @@ async fn strangers_are_told_apart() {
     let error = shake(serving(&root), asking(&root, &expired), "coordinator.test").await.unwrap_err();
     assert!(error.contains("Expired") && error.contains("client: "), "{error}");
 
-    // A coordinator's certificate is no client's, and a worker's no server's.
+    // A coordinator's certificate is not valid for a client, and a worker's is not valid for a server.
     let impostor = issue(&root, Role::Coordinator, "c", long);
     let error = shake(serving(&root), asking(&root, &impostor), "coordinator.test").await.unwrap_err();
     assert!(error.contains("extended key usage"), "{error}");
@@ -103,7 +103,7 @@ async fn strangers_are_told_apart() {
     let posing = server(Current::new(&worker).unwrap(), root.certificate()).unwrap();
     shake(posing, asking(&root, &worker), "coordinator.test").await.unwrap_err();
 
-    // A server of another authority, and one of another name.
+    // Reject a server from a different authority, and a server with a different name.
     let error = shake(serving(&other), asking(&root, &worker), "coordinator.test").await.unwrap_err();
     assert!(error.contains("UnknownIssuer") || error.contains("BadSignature"), "{error}");
     let error = shake(serving(&root), asking(&root, &worker), "elsewhere.test").await.unwrap_err();
@@ -153,7 +153,7 @@ fn a_key_stays_where_it_was_made() {
     let file = folder.path().join("deeper/identity.pem");
     assert!(Bundle::load(&file).unwrap().is_none());
     let asked = SigningRequest::open(&file).unwrap().der().unwrap();
-    // The process dies here; the next one asks with the same key.
+    // Simulate a crash. The restarted process must reuse the same key.
     let request = SigningRequest::open(&file).unwrap();
     let key = identity::request_key(&asked).unwrap();
     assert_eq!(identity::request_key(&request.der().unwrap()).unwrap(), key);

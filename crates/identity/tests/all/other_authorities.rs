@@ -1,4 +1,5 @@
-//! Authorities that other programs have made. Needs OpenSSL's program (Debian: `openssl`) and is skipped without it.
+//! Tests certificate authorities created by other tools. Needs OpenSSL's program (Debian: `openssl`) and is
+//! skipped without it.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
@@ -17,7 +18,8 @@ fn openssl(folder: &Path, words: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Keys as OpenSSL's `ecparam` and step-ca write them, and as cert-manager does; before or after the certificate.
+/// Covers the key formats of OpenSSL's `ecparam`, step-ca and cert-manager, placed before or after the
+/// certificate.
 #[test]
 fn an_authority_signs_with_the_key_that_another_program_wrote() {
     if Command::new("openssl").arg("version").output().is_err() {

@@ -1,4 +1,4 @@
-//! Lists of revoked certificates: who is believed, and what is refused.
+//! Tests signature verification of revocation lists, and which certificates they revoke.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
