@@ -1,6 +1,6 @@
-//! Plants every deliberate defect and says which invariant finds it at which seed; ends with code 1 if
-//! one survives, or is found by another invariant than it should be. Over the rules in which every defect
-//! can show: those whose server mirrors what workers keep.
+//! Plants each defect and prints which invariant detects it, and at which seed. Exits with code 1 if a defect
+//! goes undetected or is caught by an unexpected invariant. It uses the algorithms whose server mirrors the
+//! client state, because they expose every defect.
 //!
 //! ```text
 //! cargo run -p starling-tests --example mutations
@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let mut survived = 0;
-    println!("{:<18} {:<44} {:<10} {:>4}  caught by", "mutation", "what it is", "algorithm", "seed");
+    println!("{:<18} {:<44} {:<10} {:>4}  caught by", "mutation", "description", "algorithm", "seed");
     for trap in TRAPS {
         for algorithm in mirroring() {
             let (name, about) = (format!("{:?}", trap.mutation), trap.about);

@@ -1,5 +1,5 @@
-//! Many seeds, or one again: runs schedules over all profiles and stateful rules, says what went
-//! wrong, and ends with code 1 if anything did.
+//! Runs many fault schedules across all profiles and stateful algorithms, or replays a single seed. Prints
+//! any failures and exits with code 1 if there were any.
 //!
 //! ```text
 //! cargo run --release -p starling-tests --example soak -- --seeds 100000
@@ -16,7 +16,7 @@ use std::{
     time::Instant,
 };
 
-/// Failures that are shown in full.
+/// Maximum number of failures to print in full.
 const SHOWN: usize = 5;
 
 struct Plan {
@@ -26,7 +26,7 @@ struct Plan {
     seeds: u64,
 }
 
-/// Sums that all threads add to.
+/// Totals shared by all threads.
 #[derive(Default)]
 struct Total {
     seeds: u64,
@@ -60,7 +60,7 @@ fn plan() -> Result<Plan, String> {
 }
 
 impl Plan {
-    /// The run of a seed: profiles and algorithms in turns, unless one is given.
+    /// Runs one seed. Successive seeds cycle through the selected profiles and algorithms.
     fn run(&self, seed: u64) -> Result<Report, String> {
         let profile = self.profiles[seed as usize % self.profiles.len()];
         let algorithm = &self.algorithms[seed as usize / self.profiles.len() % self.algorithms.len()];

@@ -1,4 +1,4 @@
-//! Somebody with a certificate who asks the peers of a decentralised run.
+//! An authenticated test client for querying the peers of a decentralised run.
 
 use identity::{Bundle, Tcp};
 use proto::{
@@ -13,30 +13,30 @@ use std::{
 use tonic::{Response, Status};
 use worker::peer::{ConnectionKind, Net};
 
-/// An awaited answer comes within this time or never.
+/// Timeout for a peer to reach an expected status.
 pub const PATIENCE: Duration = Duration::from_mins(1);
 
-/// Connections of somebody who asks.
+/// Opens authenticated connections to peers.
 #[derive(Debug, Clone)]
 pub struct Asker(pub Net);
 
 impl Asker {
-    /// Asks with this certificate.
+    /// Creates a client that authenticates with `bundle`.
     pub fn new(bundle: &Bundle) -> Self {
         Self(Net::new(bundle, Arc::new(Tcp)).expect("a certificate is enough for a connection"))
     }
 
-    /// A connection to whoever answers at an address.
+    /// Returns a gRPC client for the peer at `at`.
     pub fn client(&self, at: SocketAddr) -> PeersClient<PacedChannel> {
         self.0.client(&at.to_string(), ConnectionKind::Small).expect("an address is one of a peer")
     }
 
-    /// Status of a peer.
+    /// Fetches a peer's status.
     pub async fn status(&self, at: SocketAddr) -> Result<PeerStatusReply, Status> {
         self.client(at).peer_status(PeerStatusRequest {}).await.map(Response::into_inner)
     }
 
-    /// Asks until the answer is as wanted.
+    /// Polls a peer until its status satisfies `wanted`.
     pub async fn until(&self, at: SocketAddr, wanted: impl Fn(&PeerStatusReply) -> bool) -> PeerStatusReply {
         let began = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! A coordinator and workers in this process.
+//! Runs a coordinator and workers inside the test process, over real sockets.
 
 use crate::{
     host::{DATA, Host, digits},
@@ -25,20 +25,20 @@ use worker::rules::{Answer, OwnRules};
 pub struct Coordinator {
     /// Address on which it listens.
     pub address: SocketAddr,
-    /// Address of its page.
+    /// Address of the status page.
     pub page: SocketAddr,
     stop: CancellationToken,
     task: JoinHandle<Result<(), coordinator::ServeError>>,
 }
 
 impl Coordinator {
-    /// Starts one at an address (port 0: any) and waits until it answers. Tries again for a while: one
-    /// that was just stopped may still hold its port and its store.
+    /// Starts a coordinator at `address` (port 0 picks a free port) and waits until it responds. It retries,
+    /// because a coordinator that just stopped may still hold the port and the store.
     pub async fn start(dir: &Path, address: SocketAddr) -> Self {
         Self::start_with(dir, address, &coordinator::Config::default()).await
     }
 
-    /// Does the same with other limits than the defaults.
+    /// Starts a coordinator with custom limits.
     async fn start_with(dir: &Path, address: SocketAddr, limits: &coordinator::Config) -> Self {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -76,20 +76,20 @@ impl Coordinator {
         }
     }
 
-    /// Tells it to stop and waits until it has drained.
+    /// Shuts the coordinator down gracefully and waits until it has drained.
     pub async fn stop(mut self) {
         self.stop.cancel();
         let drained = timeout(PATIENCE, &mut self.task).await.expect("a coordinator drains in time");
         drained.expect("it does not panic").expect("it stops without an error");
     }
 
-    /// Ends it in the middle of whatever it does.
+    /// Aborts the coordinator, to simulate a crash.
     pub async fn kill(mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
     }
 
-    /// A client.
+    /// Returns an operator client for this coordinator.
     pub fn operator(&self) -> Operator {
         Operator::new(self.address)
     }
@@ -102,21 +102,21 @@ impl Drop for Coordinator {
     }
 }
 
-/// Trainer of a worker.
+/// The trainer that a test worker uses.
 #[derive(Debug, Clone, Copy)]
 pub enum Trainer {
-    /// The engine on its share of the digits.
+    /// The real engine, on one shard of the digits dataset.
     Engine {
-        /// Share number, and into how many.
+        /// Shard index and number of shards.
         share: (usize, usize),
-        /// Threads.
+        /// Number of training threads.
         threads: usize,
     },
-    /// The toy.
+    /// A stub that shrinks the weights.
     Toy(Toy),
-    /// The toy that follows plans.
+    /// A stub that minimises a quadratic and follows the algorithm's local plan.
     Bowl(Bowl),
-    /// The toy with a model of its own, and no data set.
+    /// A stub with a custom model and no dataset.
     Own(Own),
 }
 
@@ -127,12 +127,12 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Starts a worker with its state in a folder of its own name under `dir`.
+    /// Starts a worker whose state directory is `dir/name`.
     pub fn start(address: SocketAddr, dir: &Path, name: &str, trainer: Trainer) -> Self {
         Self::start_with(address, dir, name, trainer, |_| ())
     }
 
-    /// The same as [`Self::start`], with a configuration that the test changes.
+    /// Like [`Self::start`], but lets the test modify the configuration.
     pub fn start_with(
         address: SocketAddr,
         dir: &Path,
@@ -154,7 +154,7 @@ impl Worker {
         change(&mut config);
         let task = tokio::spawn(async move {
             let deadline = Instant::now() + PATIENCE;
-            // A killed worker's last step may still hold the lock on the state.
+            // Retry, because a killed worker's last step may still hold the state lock.
             loop {
                 let result = match trainer {
                     Trainer::Engine { .. } => {
@@ -177,7 +177,7 @@ impl Worker {
         Self { task }
     }
 
-    /// Ends it in the middle of whatever it does.
+    /// Aborts the worker, to simulate a crash.
     pub async fn kill(mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
@@ -190,12 +190,12 @@ impl Drop for Worker {
     }
 }
 
-/// A coordinator, its workers, and the folder of both.
+/// A coordinator and its workers, sharing one temporary directory.
 #[derive(Debug)]
 pub struct Federation {
     /// The coordinator.
     pub coordinator: Coordinator,
-    /// Its client.
+    /// An operator client for the coordinator.
     pub operator: Operator,
     /// The workers, in order of start.
     pub workers: Vec<Worker>,
@@ -203,12 +203,12 @@ pub struct Federation {
 }
 
 impl Federation {
-    /// A coordinator without workers, on any port.
+    /// Starts a coordinator on a free port, without workers.
     pub async fn start() -> Self {
         Self::start_with(&coordinator::Config::default()).await
     }
 
-    /// Does the same with other limits than the defaults, which hold until a restart.
+    /// Starts a coordinator with custom limits, which apply until it restarts.
     pub async fn start_with(limits: &coordinator::Config) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let folder = dir.path().join("coordinator");
@@ -229,8 +229,7 @@ impl Federation {
         self.workers.push(Worker::start_with(address, &dir, name, trainer, change));
     }
 
-    /// Adds workers `w0`, `w1`, … of a whole in the given order, some milliseconds apart, each with that
-    /// many threads.
+    /// Adds workers `w0`, `w1`, … with one shard each. They start in the given order, `apart_ms` apart.
     pub async fn add_shares(&mut self, order: &[usize], threads: usize, apart_ms: u64) {
         for &index in order {
             let trainer = Trainer::Engine { share: (index, order.len()), threads };
@@ -239,7 +238,7 @@ impl Federation {
         }
     }
 
-    /// Waits until so many workers are connected.
+    /// Waits until `wanted` workers are connected.
     pub async fn connected(&mut self, wanted: usize) {
         let deadline = Instant::now() + PATIENCE;
         while self.operator.workers().await.iter().filter(|worker| worker.connected).count() < wanted {
@@ -258,7 +257,7 @@ impl Federation {
         self.restart_coordinator_after(|_| {}).await
     }
 
-    /// Ends the coordinator in the middle of whatever it does, and starts another on its folder and port.
+    /// Aborts the coordinator and starts a new one with the same directory and port.
     pub async fn crash_coordinator(self) -> Self {
         let Self { coordinator, operator, workers, dir } = self;
         let address = coordinator.address;
@@ -268,7 +267,7 @@ impl Federation {
         Self { coordinator, operator, workers, dir }
     }
 
-    /// Stops and starts; meanwhile something is done to its folder.
+    /// Restarts the coordinator, and calls `meanwhile` on its directory while it is stopped.
     pub async fn restart_coordinator_after(self, meanwhile: impl FnOnce(&Path)) -> Self {
         let Self { coordinator, operator, workers, dir } = self;
         let address = coordinator.address;

@@ -1,4 +1,4 @@
-//! Peers of a decentralised run inside the test's own process, over real sockets and TLS.
+//! Runs well-behaved peers of a decentralised run inside the test process, over real sockets and TLS.
 
 use crate::toy::Bowl;
 use identity::{Authority, Bundle, Role, Validity};
@@ -15,26 +15,26 @@ use worker::{
     rules::Rules,
 };
 
-/// A peer's certificate, valid for an hour.
+/// Issues a peer certificate that is valid for an hour.
 pub fn bundle(authority: &Authority, name: &str) -> Bundle {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let hour = Validity::lasting(now, 3600);
     Bundle::issue(authority, Role::Peer, name, &[], hour).expect("the authority issues certificates")
 }
 
-/// A peer that does what it should.
+/// A running peer that follows the protocol.
 #[derive(Debug)]
 pub struct Honest {
     /// Address at which it is reached.
     pub address: SocketAddr,
-    /// Stops it.
+    /// Cancel this token to stop the peer.
     pub stop: CancellationToken,
-    /// How it ends.
+    /// The peer's task, which yields its outcome.
     pub task: JoinHandle<Result<Ended, worker::WorkerError>>,
 }
 
 impl Honest {
-    /// Starts the peer of that name with a certificate of its own, unless there is one.
+    /// Starts the named peer, first issuing its certificate if it has none.
     pub async fn start(
         run: &str,
         dir: &Path,
@@ -45,7 +45,7 @@ impl Honest {
         Self::start_with(run, dir, authority, name, bootstrap, None).await
     }
 
-    /// The same with a list of revoked certificates.
+    /// Starts a peer with an optional revocation list.
     pub async fn start_with(
         run: &str,
         dir: &Path,

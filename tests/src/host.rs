@@ -1,4 +1,4 @@
-//! The coordinator's view of models in tests: the engine's real models on procedural digits.
+//! The coordinator's model host for tests. It uses the engine's real models on synthetic digits.
 
 use coordinator::{Evaluation, HostError, HostedModel, ModelHost};
 use data::{Source, Split};
@@ -8,7 +8,7 @@ use proto::spec::{ModelSpec, RunSpec};
 /// Name of the one data set.
 pub const DATA: &str = "digits";
 
-/// A few hundred digits, the same for everybody.
+/// Returns a small, deterministic dataset of synthetic digits.
 pub fn digits() -> Source {
     Source::Digits { train: 240, test: 60, seed: 0 }
 }
@@ -23,7 +23,7 @@ fn model(spec: &RunSpec) -> Result<Model, String> {
     Model::new(&spec.model, &info).map(|model| model.with_threads(1)).map_err(|error| error.to_string())
 }
 
-/// Two halves, so that there is something that can stay with its worker.
+/// Splits a flat model into `body` and `head`, so that one part can be personalised.
 pub fn flat_tensors(parameters: usize) -> Vec<(String, Vec<usize>)> {
     let body = parameters / 2;
     vec![("body".to_owned(), vec![body]), ("head".to_owned(), vec![parameters - body])]

@@ -1,4 +1,4 @@
-//! A browser of the simplest kind: one request, one answer, nothing interpreted.
+//! A minimal HTTP client that sends one request and returns the raw response.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use tokio::{
@@ -7,27 +7,27 @@ use tokio::{
     time::timeout,
 };
 
-/// An answer comes within this time.
+/// Timeout for a response.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct Reply {
-    /// Its code.
+    /// The status code.
     pub status: u16,
-    /// Its headers, by name in lower case.
+    /// The headers, keyed by lower-case name.
     pub headers: BTreeMap<String, String>,
-    /// Its body.
+    /// The response body.
     pub body: String,
 }
 
 impl Reply {
-    /// The body as JSON.
+    /// Parses the body as JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
     }
 
-    /// The value of a metric whose labels contain `label`.
+    /// Returns the value of the Prometheus metric `name` whose labels contain `label`.
     pub fn metric(&self, name: &str, label: &str) -> Option<f64> {
         let line = self.body.lines().find(|line| {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])) && line.contains(label)
@@ -36,23 +36,23 @@ impl Reply {
     }
 }
 
-/// Asks for a path.
+/// Sends a GET request.
 pub async fn get(address: SocketAddr, path: &str) -> Reply {
     ask(address, "GET", path, &address.to_string()).await
 }
 
-/// Asks with a method and for a host.
+/// Sends a request with the given method and `Host` header.
 pub async fn ask(address: SocketAddr, method: &str, path: &str, host: &str) -> Reply {
     let stream = TcpStream::connect(address).await.expect("the page is there");
     over(stream, &format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n")).await
 }
 
-/// Says something on a connection, and reads the answer.
+/// Writes a raw request to `stream` and reads the response.
 pub async fn over(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> Reply {
     let mut bytes = Vec::new();
     let talk = async {
         stream.write_all(request.as_bytes()).await.expect("the request is taken");
-        // Over TLS a peer may close without saying so: what came is what counts.
+        // A TLS server may close without `close_notify`, so ignore the error and use the data received.
         let _ = stream.read_to_end(&mut bytes).await;
     };
     timeout(PATIENCE, talk).await.expect("an answer comes in time");

@@ -1,9 +1,9 @@
-//! Ground of the end-to-end tests: a coordinator and workers inside the test's own process, over
-//! real sockets, and a peer that speaks the protocol by hand and may lie. [`schedules`] has the same machines on a
-//! virtual clock and network, where hundreds of runs under faults take seconds.
+//! The harness for end-to-end tests. It runs a coordinator and workers in the test process over real sockets,
+//! and provides a scripted worker that can violate the protocol. [`schedules`] runs the same state machines
+//! on a virtual clock and network, where hundreds of runs with faults take seconds.
 //!
-//! Everything is owned by the test and ends with it. A helper that meets something unexpected panics
-//! with what it saw: here, that is a failed test.
+//! Each test owns its resources, which are released when it ends. Helpers panic on anything unexpected, which
+//! fails the test.
 
 use std::path::Path;
 use tempfile::TempDir;
@@ -20,8 +20,8 @@ pub mod relay;
 pub mod schedules;
 pub mod toy;
 
-/// A temporary folder, in memory where the machine has a place for that: for tests in which the disk is
-/// not what is tested, and waiting for it would be most of their time.
+/// Creates a temporary directory, in memory if possible. Use it for tests that would otherwise spend most of
+/// their time waiting for the disk.
 pub fn memory_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
     let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };

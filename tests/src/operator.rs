@@ -1,4 +1,4 @@
-//! The operator's side of a test: submits, watches to an end that must come, takes models away.
+//! An operator client for tests, which submits runs, waits for events and exports models.
 
 use proto::{
     chunk::{Assembler, bytes_of, chunks},
@@ -14,27 +14,27 @@ use std::{net::SocketAddr, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, transport::Channel};
 
-/// Time within which the thing that a test waits for comes, or never.
+/// Default timeout for anything that a test waits for.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A client that finds its coordinator again after a restart.
+/// An operator client that reconnects after a coordinator restart.
 #[derive(Debug, Clone)]
 pub struct Operator {
     client: OperatorClient<Channel>,
 }
 
-/// A channel to an address, opened when first used.
+/// Returns a channel that connects lazily to `address`.
 pub fn channel(address: SocketAddr) -> Channel {
     Channel::from_shared(format!("http://{address}")).expect("an address makes a URL").connect_lazy()
 }
 
 impl Operator {
-    /// An operator of the coordinator at that address.
+    /// Creates a client for the coordinator at `address`.
     pub fn new(address: SocketAddr) -> Self {
         Self::over(channel(address))
     }
 
-    /// On a channel that the test made.
+    /// Creates a client on an existing channel.
     pub fn over(channel: Channel) -> Self {
         Self { client: OperatorClient::new(channel) }
     }
@@ -44,25 +44,25 @@ impl Operator {
         self.client.list_runs(v1::ListRunsRequest {}).await.is_ok()
     }
 
-    /// Submits a run file; gives the run's id.
+    /// Submits a run file and returns the run's id.
     pub async fn submit(&mut self, spec: &str) -> String {
         let request = v1::SubmitRunRequest { spec: spec.to_owned() };
         self.client.submit_run(request).await.expect("the run file is good").into_inner().id
     }
 
-    /// Submits a run that begins with given weights.
+    /// Submits a run that starts from given weights.
     ///
     /// # Errors
-    /// If it is refused.
+    /// Returns the status if the coordinator rejects the run.
     pub async fn submit_from(&mut self, spec: &str, first: First) -> Result<String, Status> {
         let request = v1::SubmitRunFromRequest { spec: spec.to_owned(), first: Some(first) };
         Ok(self.client.submit_run_from(request).await?.into_inner().id)
     }
 
-    /// Brings first weights; gives their digest, or why they are refused.
+    /// Uploads initial weights and returns their digest.
     ///
     /// # Errors
-    /// What the verdict says.
+    /// Returns the verdict's detail if the weights are rejected.
     pub async fn offer(&mut self, model: FirstModel) -> Result<First, String> {
         let (header, vectors) = model.offer();
         let digest = header.digest.clone();
@@ -84,26 +84,26 @@ impl Operator {
         panic!("the offer got no verdict")
     }
 
-    /// Submits a run file that is refused; gives the reason.
+    /// Submits a run file that must be rejected, and returns the reason.
     pub async fn refused(&mut self, spec: &str) -> String {
         let request = v1::SubmitRunRequest { spec: spec.to_owned() };
         self.client.submit_run(request).await.expect_err("the run file is refused").message().to_owned()
     }
 
-    /// The privacy ledger of a data set, as it would be exported.
+    /// Returns a dataset's privacy ledger in its export format.
     pub async fn ledger(&mut self, dataset: &str) -> Result<String, Status> {
         let request = v1::ReadLedgersRequest { dataset: dataset.to_owned() };
         let mut ledgers = self.client.read_ledgers(request).await?.into_inner().ledgers;
         Ok(ledgers.remove(0).journal)
     }
 
-    /// Asks for a privacy ledger to count anew.
+    /// Resets a dataset's privacy ledger.
     pub async fn reset(&mut self, dataset: &str, reason: &str) -> Result<String, Status> {
         let request = v1::ResetLedgerRequest { dataset: dataset.to_owned(), reason: reason.to_owned() };
         Ok(self.client.reset_ledger(request).await?.into_inner().journal)
     }
 
-    /// Everything about a run.
+    /// Returns the details of a run.
     pub async fn show(&mut self, run: &str) -> v1::RunDetail {
         let request = v1::RunRequest { run: run.to_owned() };
         self.client.show_run(request).await.expect("the run is known").into_inner()
@@ -114,7 +114,7 @@ impl Operator {
         self.show(run).await.summary.expect("a run has a summary").state()
     }
 
-    /// One line per committed round, as the store has them.
+    /// Returns the stored metrics record of each committed round.
     pub async fn metrics(&mut self, run: &str) -> Vec<Metrics> {
         self.try_metrics(run).await.expect("the run is known")
     }
@@ -134,13 +134,13 @@ impl Operator {
         self.metrics(run).await.into_iter().map(|line| line.model_digest).collect()
     }
 
-    /// Pauses, resumes, cancels.
+    /// Pauses, resumes or cancels a run.
     pub async fn control(&mut self, run: &str, command: v1::RunCommand) -> v1::RunSummary {
         let request = v1::ControlRunRequest { run: run.to_owned(), command: command.into() };
         self.client.control_run(request).await.expect("the command is possible").into_inner()
     }
 
-    /// Resumes a run in which every worker begins with an empty client state.
+    /// Resumes a run and resets every worker's client state.
     pub async fn reset_states(&mut self, run: &str) -> v1::RunSummary {
         self.control(run, v1::RunCommand::ResumeAnew).await
     }
@@ -154,10 +154,10 @@ impl Operator {
         Ok(self.client.extend_run(request).await?.into_inner())
     }
 
-    /// Trains a run again without a worker.
+    /// Retrains a run without a worker.
     ///
     /// # Errors
-    /// If it is refused.
+    /// Returns the status if the coordinator rejects the request.
     pub async fn forget(&mut self, run: &str, worker: &str) -> Result<v1::Retraining, Status> {
         let run = run.to_owned();
         let worker = worker.to_owned();
@@ -182,11 +182,11 @@ impl Operator {
         self.client.release_worker(request).await.expect("the worker is known").into_inner()
     }
 
-    /// The run's events from the first to the one that is waited for; finds them again over restarts of
-    /// the coordinator.
+    /// Returns the run's events up to and including the first that satisfies `wanted`. It reconnects if the
+    /// coordinator restarts.
     ///
     /// # Panics
-    /// If it does not come within [`PATIENCE`], or the run ends without it.
+    /// Panics if no such event arrives within [`PATIENCE`], or if the run ends first.
     pub async fn watch(&mut self, run: &str, wanted: impl Fn(&RunEvent) -> bool) -> Vec<RunEvent> {
         let mut seen = Vec::new();
         let deadline = Instant::now() + PATIENCE;
@@ -202,10 +202,11 @@ impl Operator {
         panic!("{run}: what was waited for did not come within {PATIENCE:?}: {seen:#?}");
     }
 
-    /// Adds the run's events to those that were seen, until one is wanted (true) or the stream ends.
+    /// Appends the run's events to `seen`. Returns true at the first wanted event, or false if the stream
+    /// ends.
     ///
     /// # Errors
-    /// If the call fails; whoever calls may go on.
+    /// Returns the status if the call fails. Calling again resumes from `seen`.
     pub async fn follow(
         &mut self,
         run: &str,
@@ -224,7 +225,7 @@ impl Operator {
         Ok(false)
     }
 
-    /// All events of a run that must finish.
+    /// Waits for a run to finish successfully and returns all its events.
     pub async fn finished(&mut self, run: &str) -> Vec<RunEvent> {
         let events = self.watch(run, RunEvent::is_last).await;
         assert!(matches!(events.last(), Some(RunEvent::Finished { .. })), "{run}: {events:#?}");
@@ -242,7 +243,7 @@ impl Operator {
         self.export_average(run, "").await
     }
 
-    /// The same of an average that the run keeps.
+    /// Exports one of the run's averaged models.
     pub async fn export_average(
         &mut self,
         run: &str,
@@ -253,7 +254,7 @@ impl Operator {
         self.exported(v1::ExportRequest { run, average, ..v1::ExportRequest::default() }).await
     }
 
-    /// Any vector of a run's model.
+    /// Exports the vector that `request` selects and verifies its digest.
     pub async fn exported(
         &mut self,
         request: v1::ExportRequest,

@@ -1,4 +1,4 @@
-//! A worker that speaks the protocol by hand, so that it can break every rule of it.
+//! A scripted worker whose messages the test writes, so that it can violate any rule of the protocol.
 
 use crate::operator::channel;
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, transport::Channel};
 
-/// An answer comes within this time.
+/// Timeout for a message from the coordinator.
 const ANSWER: Duration = Duration::from_secs(15);
 
 /// A session whose messages the test writes.
@@ -36,7 +36,7 @@ pub struct Peer {
     assigned: Option<(String, u64)>,
 }
 
-/// A correct greeting.
+/// Returns a valid `Hello` message.
 pub fn hello(name: &str) -> Said {
     hello_with(name, &[])
 }
@@ -52,7 +52,7 @@ fn hello_with(name: &str, capabilities: &[&str]) -> Said {
 }
 
 impl Peer {
-    /// Opens a session and says something on it.
+    /// Opens a session and sends `first` as its first message.
     pub async fn open(address: SocketAddr, name: &str, first: Said) -> Self {
         Self::over(channel(address), name, first).await.expect("the session is opened")
     }
@@ -73,7 +73,7 @@ impl Peer {
         })
     }
 
-    /// Opens a session as a worker that is welcome, and stays alive.
+    /// Opens a session, completes the handshake and starts sending heartbeats.
     pub async fn join(address: SocketAddr, name: &str) -> Self {
         Self::join_over(channel(address), name).await
     }
@@ -107,7 +107,7 @@ impl Peer {
         peer
     }
 
-    /// The next message that is no heartbeat, or how the stream ended.
+    /// Returns the next message other than a heartbeat, or the status that ended the stream.
     pub async fn next(&mut self) -> Result<Body, Status> {
         loop {
             let message =
@@ -119,19 +119,19 @@ impl Peer {
         }
     }
 
-    /// Says how far it is.
+    /// Sends a progress report.
     pub async fn tell(&self, progress: v1::Progress) {
         self.say(Said::Progress(progress)).await;
     }
 
-    /// Says something.
+    /// Sends a message in the session.
     pub async fn say(&self, said: Said) {
         let message = WorkerMessage { body: Some(said) };
         self.out.send(message).await.expect("the session lives");
     }
 
-    /// The next assignment; what else is said before is skipped. A round may be assigned twice (to a
-    /// worker that joins while its run starts), and the second time says nothing new.
+    /// Returns the next new assignment and skips other messages. A worker that joins while a run starts may
+    /// be assigned a round twice, and the duplicate is skipped too.
     pub async fn assignment(&mut self) -> v1::Assignment {
         loop {
             if let Body::Assignment(assignment) = self.next().await.expect("the session lives") {
@@ -144,7 +144,7 @@ impl Peer {
         }
     }
 
-    /// The next notice; what else is said before is skipped.
+    /// Returns the next notice and skips other messages.
     pub async fn notice(&mut self) -> String {
         loop {
             if let Body::Notice(notice) = self.next().await.expect("the session lives") {
@@ -153,12 +153,12 @@ impl Peer {
         }
     }
 
-    /// A correct update for an assignment of FedAvg.
+    /// Builds a valid FedAvg update for an assignment.
     pub fn update(&self, assignment: &v1::Assignment, delta: &[f32]) -> Upload {
         Upload::new(&self.name, assignment, delta)
     }
 
-    /// Trains nothing and uploads it, as an honest worker.
+    /// Waits for an assignment and uploads a small, valid update.
     pub async fn obey(&mut self) {
         let assignment = self.assignment().await;
         let length = assignment.vectors[0].length as usize;
@@ -166,7 +166,7 @@ impl Peer {
         assert_eq!(self.send(upload).await.0, Judged::Applied);
     }
 
-    /// Sends an upload to its verdict; gives the offset from which the coordinator wanted it.
+    /// Sends an upload. Returns the verdict and the start offset that the coordinator requested.
     pub async fn send(&mut self, upload: Upload) -> (Judged, Option<u64>) {
         send(&mut self.fleet, upload).await
     }
@@ -180,14 +180,14 @@ impl Drop for Peer {
     }
 }
 
-/// A verdict, easy to compare.
+/// A simplified upload verdict for use in assertions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Judged {
-    /// Counted.
+    /// The update was accepted.
     Applied,
-    /// Counted before.
+    /// The update had already been accepted.
     Duplicate,
-    /// Not counted.
+    /// The update was rejected.
     Rejected(RejectReason),
 }
 
@@ -202,7 +202,7 @@ impl From<UploadVerdict> for Judged {
     }
 }
 
-/// An upload, to be falsified.
+/// An upload that a test can tamper with.
 #[derive(Debug, Clone)]
 pub struct Upload {
     /// The header.
@@ -212,7 +212,7 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// A correct one.
+    /// Builds a valid upload.
     pub fn new(worker: &str, assignment: &v1::Assignment, delta: &[f32]) -> Self {
         let shape = VectorShape {
             name: "delta".into(),
@@ -237,7 +237,7 @@ impl Upload {
         Self { header, chunks: chunks(vec![Bytes::from(bytes)], 0).collect() }
     }
 
-    /// Another payload, announced as such.
+    /// Replaces the payload and updates the header's digest to match.
     #[must_use]
     pub fn with_values(mut self, delta: &[f32]) -> Self {
         let bytes: Vec<u8> = delta.iter().flat_map(|v| v.to_le_bytes()).collect();
@@ -246,7 +246,7 @@ impl Upload {
         self
     }
 
-    /// One chunk instead of the payload.
+    /// Replaces the payload with a single chunk, leaving the header unchanged.
     #[must_use]
     pub fn with_bytes(mut self, offset: u64, bytes: Vec<u8>) -> Self {
         self.chunks = vec![chunk(offset, bytes.into())];
@@ -254,7 +254,7 @@ impl Upload {
     }
 }
 
-/// A header on a fresh stream, and the first reply.
+/// Opens an upload stream, sends the header and waits for the first reply.
 pub async fn offer(
     fleet: &mut FleetClient<Channel>,
     header: UploadHeader,
@@ -272,7 +272,7 @@ pub async fn reply(replies: &mut Streaming<v1::UploadReply>) -> Reply {
     message.expect("the stream lives").expect("the stream goes on").body.expect("a reply says something")
 }
 
-/// Sends an upload to its verdict; gives the offset from which the coordinator wanted it.
+/// Sends an upload. Returns the verdict and the start offset that the coordinator requested.
 pub async fn send(fleet: &mut FleetClient<Channel>, upload: Upload) -> (Judged, Option<u64>) {
     let (out, mut replies, first) = offer(fleet, upload.header).await;
     let ready = match first {
@@ -280,7 +280,8 @@ pub async fn send(fleet: &mut FleetClient<Channel>, upload: Upload) -> (Judged, 
         Reply::Ready(ready) => ready.offset,
     };
     for chunk in upload.chunks {
-        // A part that was received before is not sent again. An error: the verdict is there already.
+        // Skip chunks that the coordinator already has. A send error means that the verdict has already
+        // arrived.
         if ready > 0 && chunk.offset < ready {
             continue;
         }

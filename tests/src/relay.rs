@@ -16,8 +16,8 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts one at an address (port 0: any) for the coordinator at another. Tries again for a while: one that was just
-    /// killed may still hold its port and its folder.
+    /// Starts a relay at `address` (port 0 picks a free port) for the coordinator at `above`. It retries,
+    /// because a relay that was just killed may still hold the port.
     pub async fn start(dir: &Path, name: &str, address: SocketAddr, above: SocketAddr) -> Self {
         let mut bound = TcpListener::bind(address).await;
         while bound.is_err() {
@@ -43,7 +43,7 @@ impl Relay {
         Self { address, task }
     }
 
-    /// Ends it in the middle of whatever it does.
+    /// Aborts the relay, to simulate a crash.
     pub async fn kill(mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;

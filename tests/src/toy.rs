@@ -1,5 +1,5 @@
-//! A trainer without data: shrinks the weights and honours the plan's shift, so that client state
-//! matters. For tests of rounds, transfers and faults, where real training would only cost time.
+//! Stub trainers that need no data, for tests of rounds, transfers and faults in which real training would
+//! only cost time. They apply the algorithm's correction terms, so client state still affects the result.
 
 use crate::host::flat_tensors;
 use algorithms::{
@@ -17,7 +17,7 @@ use training::{
 /// Trains `flat` models: `w ← (1 − shrink) · w − lr · shift`.
 #[derive(Debug, Clone, Copy)]
 pub struct Toy {
-    /// 0 leaves the model as it is.
+    /// Fraction by which the weights shrink in each local run. 0 disables shrinking.
     pub shrink: f32,
     /// How long a local run takes.
     pub pause: Duration,
@@ -36,7 +36,7 @@ fn length(spec: &RunSpec) -> Result<usize, TrainError> {
     }
 }
 
-/// Takes its time, and ends early when it is told to.
+/// Sleeps for `pause` while reporting progress, and returns early if cancelled.
 fn wait(pause: Duration, report: Report<'_>) -> Result<(), TrainError> {
     let due = pause.as_millis() as u64;
     for done in 0..due {
@@ -66,12 +66,12 @@ impl Train for Toy {
     }
 }
 
-/// A toy whose steps are the plan's, as those of real training are: for rules whose state comes from what a
-/// local run carries. Goes down a parabola
-/// around `centre` in each element; with another centre each worker drifts another way.
+/// A stub that follows the local plan step by step, as real training does. Use it for algorithms whose state
+/// depends on the local steps. It minimises a quadratic around `centre`, so workers with different centres
+/// drift apart.
 #[derive(Debug, Clone, Copy)]
 pub struct Bowl {
-    /// Point at which this worker's loss is least, about.
+    /// Approximate minimum of this worker's loss.
     pub centre: f32,
     /// How long a local run takes.
     pub pause: Duration,
@@ -122,22 +122,22 @@ impl Train for Bowl {
     }
 }
 
-/// A toy whose model this program does not have: two tensors and the mean of a BatchNorm. A local run halves the
-/// weights and adds one to the mean, whose first element is the loss.
+/// A stub with a custom model: two tensors and a BatchNorm mean. A local run halves the weights and adds one
+/// to the mean. Evaluation reports the mean's first element as the loss.
 #[derive(Debug, Clone, Copy)]
 pub struct Own {
     /// Name of the model.
     pub model: &'static str,
-    /// Its answers.
+    /// The operations that it supports.
     pub can: &'static [&'static str],
-    /// First value of each weight.
+    /// Initial value of each weight.
     pub first: f32,
-    /// It cannot make its model.
+    /// Whether building the model fails.
     pub is_broken: bool,
 }
 
 impl Own {
-    /// A model that answers for gradients.
+    /// Creates a model that supports gradients and evaluation.
     pub fn new(model: &'static str, first: f32) -> Self {
         Self { model, can: &["gradient", "evaluate"], first, is_broken: false }
     }
@@ -204,7 +204,7 @@ impl Train for Own {
         Ok(Scores { predictions: 4, correct: 3, loss_sum: 4.0 * loss })
     }
 
-    /// `distance`: of the weights from 1, on the average.
+    /// Adds the metric `distance`, the mean absolute difference between the weights and 1.
     fn measure(&mut self, job: &EvaluateJob, report: Report<'_>) -> Result<Measured, TrainError> {
         let scores = self.evaluate(job, report)?;
         let distance: f64 = job.model.iter().map(|w| (f64::from(*w) - 1.0).abs()).sum();

@@ -1,4 +1,4 @@
-//! The binary as a script sees it: exit codes, and the order of file, environment and flags.
+//! Tests exit codes, and the precedence of configuration files, environment variables and flags.
 
 use std::process::{Command, Output};
 
@@ -104,7 +104,7 @@ fn exit_codes_tell_what_was_wrong() {
     ] {
         assert_fails(&starling(args, &[]), code, wants);
     }
-    // A report with an error is a result all the same.
+    // A report that finds an error is still printed.
     let args = ["topology", "report", "--kind", "reset-chain", "--n", "8", "--mode", "symmetric"];
     let report = starling(&args, &[]);
     assert_eq!(report.status.code(), Some(1));

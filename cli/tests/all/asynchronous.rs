@@ -1,5 +1,5 @@
-//! Runs without rounds as processes: `kill -9` of the coordinator in the midst of a buffer, workers of
-//! different speeds, and the event log from which the models can be made again, to the bit.
+//! Tests asynchronous runs with real processes: killing the coordinator with a partly filled buffer, workers
+//! of different speeds, and reproducing the models exactly from the event log.
 
 use crate::fleet::{Fleet, WORKERS, until};
 use algorithms::{
@@ -22,7 +22,7 @@ use std::{
 };
 
 const ROUNDS: u64 = 40;
-/// Epochs of a local run with which a run outlasts its kills.
+/// Enough local epochs for the run to outlast all kills.
 const LONG: u32 = 200;
 
 /// The first worker has most of the data, and trains several times as long as the last.
@@ -42,7 +42,7 @@ fn submit(fleet: &Fleet, text: &str) -> String {
     made[0]["id"].as_str().unwrap().to_owned()
 }
 
-/// An update as the log has it.
+/// An update as recorded in the event log.
 #[derive(Debug, Clone)]
 struct Update {
     worker: String,
@@ -52,7 +52,7 @@ struct Update {
     digest: String,
 }
 
-/// The updates of each committed version, by the log.
+/// Extracts the updates of each committed version from the event log.
 fn updates(events: &[Value]) -> BTreeMap<u64, Vec<Update>> {
     let mut all: BTreeMap<u64, Vec<Update>> = BTreeMap::new();
     for event in events.iter().filter(|event| event["event"] == "update_buffered") {
@@ -67,7 +67,7 @@ fn updates(events: &[Value]) -> BTreeMap<u64, Vec<Update>> {
         };
         assert_eq!(update.version + update.staleness, number("round"));
         let of = all.entry(number("round")).or_default();
-        // Said again by a coordinator that died before the commit that this update completed.
+        // A coordinator that crashed before committing logs the update again.
         of.retain(|other| (&other.worker, other.version) != (&update.worker, update.version));
         of.push(update);
     }
@@ -75,7 +75,7 @@ fn updates(events: &[Value]) -> BTreeMap<u64, Vec<Update>> {
     all
 }
 
-/// Trains everything again, in this process, in the order of the log: the digest of each version.
+/// Replays the logged updates in this process and returns the digest of each version.
 fn replayed(text: &str, updates: &BTreeMap<u64, Vec<Update>>) -> Vec<String> {
     let spec = Arc::new(RunSpec::from_toml(text).unwrap());
     let rules = spec.asynchronous.unwrap();
@@ -145,7 +145,8 @@ fn a_coordinator_that_dies_in_the_midst_of_a_buffer_loses_and_doubles_nothing() 
         events.iter().filter(one).count()
     };
     while watch.try_wait().unwrap().is_none() {
-        // At once after the first update of a buffer, three times; between them a worker dies.
+        // Kill the coordinator right after a buffer's first update, three times, and kill a worker in
+        // between.
         let seen = buffered(&fleet.watched());
         until("a half full buffer, or the end", || {
             let over = watch.try_wait().unwrap().is_some();

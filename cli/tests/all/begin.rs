@@ -1,4 +1,5 @@
-//! Beginning of a run, and how it goes on after its end, as an operator's commands do it.
+//! Tests the commands that start a run from a weights file or from another run, and that extend a finished
+//! run.
 
 use crate::fleet::Fleet;
 use serde_json::Value;

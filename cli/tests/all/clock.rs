@@ -1,8 +1,8 @@
-//! Clocks that are wrong at the start, that jump, and that are set right later: nobody is locked out, rounds go on,
-//! and records carry the time that people know.
+//! Tests clocks that start wrong, jump or are corrected later. No process may be locked out, rounds must
+//! continue, and records must carry wall-clock time.
 //!
-//! Processes are given a clock of their own by Debian's package `faketime`. Without it the test says so and passes,
-//! unless `STARLING_FAKETIME_NEEDED=1`.
+//! Processes are given a clock of their own by Debian's package `faketime`. Without it the test says so and
+//! passes, unless `STARLING_FAKETIME_NEEDED=1`.
 
 use crate::fleet::{Fleet, WORKERS, now_ms, spawn, until};
 use std::{
@@ -11,7 +11,7 @@ use std::{
     process::Command,
 };
 
-/// The library that is put before the system's clock.
+/// Locates the faketime library to preload.
 fn library() -> Option<PathBuf> {
     let folders = fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
     let found = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1")).find(|file| file.exists());
@@ -25,7 +25,7 @@ fn library() -> Option<PathBuf> {
     found
 }
 
-/// A process whose clock is the system's, moved by what the file says.
+/// Returns a command whose clock is shifted by the offset in the file `clock`.
 fn with_clock(library: &Path, clock: &Path, args: [&str; 2], config: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     command.args(args).arg(config);
@@ -34,7 +34,7 @@ fn with_clock(library: &Path, clock: &Path, args: [&str; 2], config: &Path) -> C
     command
 }
 
-/// A fleet in the midst of a run, and the clocks of the coordinator and the first worker.
+/// A fleet with a run in progress, and adjustable clocks for the coordinator and the first worker.
 struct Scene {
     fleet: Fleet,
     library: PathBuf,
@@ -50,7 +50,7 @@ impl Scene {
     }
 
     fn set(&self, whose: &str, clock: &str) {
-        // Never half written: it is read all the time.
+        // Replace the file atomically, because it is read constantly.
         let file = self.fleet.path(&format!("{whose}.clock"));
         fs::write(file.with_extension("new"), clock).unwrap();
         fs::rename(file.with_extension("new"), file).unwrap();
@@ -99,7 +99,7 @@ fn a_clock_that_is_wrong_or_jumps_locks_nobody_out() {
         scene.set("coordinator", jump);
         scene.await_round(&format!("after a jump to {jump}"));
     }
-    // By then every certificate has ended, the authority's too.
+    // By then every certificate has expired, including the authority's.
     scene.set("coordinator", "+20y");
     until("word of the end of the authority", || {
         scene.fleet.log("coordinator").contains("certificate authority has expired").then_some(())

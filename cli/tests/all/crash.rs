@@ -1,6 +1,7 @@
-//! `kill -9` at any instant: the run goes on by itself and gives the bits of an undisturbed run.
+//! Tests that a run recovers from `kill -9` at any moment and gives bit-identical models to a fault-free run.
 //!
-//! `STARLING_CRASH_S=3600` goes on for so many seconds; `STARLING_CRASH_SEED` starts at another seed.
+//! Set `STARLING_CRASH_S=3600` to repeat the test for that many seconds, and `STARLING_CRASH_SEED` to start
+//! from a different seed.
 
 use crate::fleet::{Fleet, WORKERS, now_ms, signal, terminate, undisturbed, until};
 use algorithms::seed::mix;
@@ -11,10 +12,10 @@ use std::time::{Duration, Instant};
 const ROUNDS: u64 = 12;
 const STEPS: u64 = 2_000;
 const KILLS: u64 = 10;
-/// What takes seconds on a quiet machine stays below this on a busy one; what waits for a deadline does not.
+/// Long enough for a short operation on a busy machine, but shorter than waiting for a round's deadline.
 const SECONDS: Duration = Duration::from_secs(30);
 
-/// Numbers drawn from a seed.
+/// A seeded random number generator.
 struct Random(u64);
 
 impl Random {
@@ -28,7 +29,7 @@ fn variable(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().unwrap_or_else(|_| panic!("{name}: expected a number")))
 }
 
-/// One run with kills at moments drawn from `seed`; the number of kills and the results.
+/// Performs one run with kills at times derived from `seed`. Returns the number of kills and the digests.
 fn disturbed(seed: u64) -> (u64, Vec<String>) {
     let mut random = Random(seed);
     let mut fleet = Fleet::new(true);
@@ -44,7 +45,7 @@ fn disturbed(seed: u64) -> (u64, Vec<String>) {
         if kills == KILLS {
             break until("the end of the run", || watch.try_wait().unwrap());
         }
-        // Each of the four is drawn before one is drawn again.
+        // Each of the four processes is killed once before any is killed again.
         let victim = (usize::try_from(kills + seed).unwrap() * 3) % (WORKERS + 1);
         let pause = Duration::from_millis(random.below(600));
         fleet.kill_and_start(victim, pause);
@@ -67,7 +68,8 @@ fn a_run_survives_every_kill() {
         assert_eq!(results, want, "STARLING_CRASH_SEED={seed}: another model than undisturbed");
         kills += killed;
         rounds += ROUNDS;
-        // A fast machine ends a run before all of the four were killed once; another run goes on from there.
+        // On a fast machine a run may end before all four processes were killed, so continue with another
+        // run.
         if start.elapsed() >= budget && kills > WORKERS as u64 {
             break;
         }
@@ -75,7 +77,7 @@ fn a_run_survives_every_kill() {
     println!("{kills} kills, {rounds} rounds, {:.0} s", start.elapsed().as_secs_f64());
 }
 
-/// The first event of a kind, of those given, after an instant.
+/// Returns the time of the first event of one of these kinds at or after `after_ms`.
 fn first_after(fleet: &Fleet, kinds: &[&str], after_ms: u64) -> u64 {
     let of = |event: &Value| {
         let time = event["time_ms"].as_u64()?;
@@ -94,7 +96,8 @@ fn what_died_is_noticed_and_what_was_restarted_trains() {
     let mut watch = fleet.watch(&run);
     first_after(&fleet, TRAINING, 0);
 
-    // Dead: the kernel closes its connections. Frozen: nothing does, only the silence tells.
+    // The kernel closes a killed worker's connections. A frozen worker is detected only by missing
+    // heartbeats.
     for (how, index) in [("killed", 0), ("frozen", 1)] {
         let start = Instant::now();
         if how == "killed" {
@@ -120,7 +123,7 @@ fn what_died_is_noticed_and_what_was_restarted_trains() {
         assert!(u128::from(again) < SECONDS.as_millis(), "{again} ms");
     }
 
-    // Asked to stop, everybody ends cleanly, and the run goes on afterwards.
+    // On SIGTERM each process exits cleanly, and the run continues after a restart.
     let status = terminate(fleet.workers[2].take().unwrap());
     assert_eq!(status.code(), Some(0), "{}", fleet.log("worker-3"));
     let start = now_ms();

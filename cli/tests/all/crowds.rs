@@ -1,7 +1,8 @@
-//! Many connections to one coordinator, and many rounds while workers come and go: the measurements of
-//! `starling bench`, small enough for every run of the tests.
+//! Runs small versions of the `starling bench` load tests: many connections to one coordinator, and many
+//! rounds with worker churn.
 //!
-//! `STARLING_CONNECTIONS=1000` and `STARLING_SOAK_ROUNDS=500` make them what `docs/reference/benchmarks.md` reports.
+//! Set `STARLING_CONNECTIONS=1000` and `STARLING_SOAK_ROUNDS=500` for the sizes reported in
+//! `docs/reference/benchmarks.md`.
 
 use serde_json::Value;
 use std::process::{Command, Output};
@@ -29,7 +30,7 @@ fn all_are_connected_and_rounds_close() {
     let seen = bench(&["connections", "--workers", &workers, "--rounds", "2", "--idle-s", "3", "--tls"]);
     assert_eq!(seen["workers"].to_string(), workers);
     assert_eq!(seen["rounds"], 2);
-    // Two connections with TLS, their buffers and tasks.
+    // Each worker costs two TLS connections with their buffers and tasks.
     let memory = seen["after_bytes_per_worker"].as_f64().unwrap();
     assert!(memory < 1e6, "{memory} bytes for each worker");
 }
@@ -46,7 +47,7 @@ fn nothing_grows_while_workers_come_and_go() {
 fn a_secure_round_is_measured_and_has_the_sum_of_its_updates() {
     let seen = bench(&["secure", "--workers", "70", "--parameters", "1k", "--lost", "10"]);
     assert_eq!([&seen["workers"], &seen["lost"]], [70, 7]);
-    // Eight bytes a parameter, and what is sealed for helpers.
+    // A masked upload has eight bytes per parameter, plus the encrypted shares for helpers.
     assert!(seen["client_bytes"].as_u64() > seen["plain_client_bytes"].as_u64().map(|plain| 2 * plain));
 }
 

@@ -1,5 +1,5 @@
-//! The promise of the first page: one command trains a model with real processes and leaves everything
-//! behind that a person wants to see, and no process.
+//! Tests `starling demo`. One command must train a model with real processes, write its results and leave no
+//! process running.
 
 use serde_json::Value;
 use std::{
@@ -74,7 +74,7 @@ fn equal_seeds_give_equal_models() {
 fn a_refused_run_leaves_no_process() {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("out");
-    // A model that cannot take images: the coordinator refuses the run, and everything is cleared away.
+    // This model cannot take images, so the coordinator rejects the run and the demo must clean up.
     let output = demo(&out, &["--model", "char-lstm"]);
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(64), "{text}");

@@ -1,5 +1,5 @@
-//! A coordinator and three workers as processes that a test may kill, stop and start again on the same
-//! port and folders.
+//! A test harness that runs a coordinator and three workers as processes. Tests can kill, stop and restart
+//! them with the same port and folders.
 
 use serde_json::Value;
 use starling::loopback;
@@ -12,12 +12,12 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// Workers of every fleet.
+/// Number of workers in a fleet.
 pub(crate) const WORKERS: usize = 3;
-/// A child that has not done what it must after so long is stuck.
+/// Timeout after which a child process is considered stuck.
 pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 
-/// The processes; killed when dropped.
+/// The coordinator and worker processes, which are killed on drop.
 pub(crate) struct Fleet {
     pub(crate) folder: tempfile::TempDir,
     port: u16,
@@ -35,7 +35,7 @@ pub(crate) fn now_ms() -> u64 {
     u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap()
 }
 
-/// Waits until something is there.
+/// Polls `there` until it returns a value.
 pub(crate) fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
@@ -47,13 +47,13 @@ pub(crate) fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// The call of a daemon with the configuration `STEM.toml`, which adds to `STEM.log`.
+/// Returns the command for a daemon that reads `STEM.toml` and appends to `STEM.log`.
 pub(crate) fn daemon(program: Command, kind: &str, stem: &Path) -> Command {
     let log = OpenOptions::new().create(true).append(true).open(stem.with_extension("log")).unwrap();
     loopback::daemon(program, kind, &stem.with_extension("toml"), log).unwrap()
 }
 
-/// Starts a process whose log passes through a pipe, so that a limit on its files does not end the log.
+/// Starts a process that logs through a pipe, so that its file size limit does not affect the log.
 pub(crate) fn spawn(mut command: Command, log: &Path) -> Child {
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -63,7 +63,7 @@ pub(crate) fn spawn(mut command: Command, log: &Path) -> Child {
     child
 }
 
-/// Sends SIGTERM and gives the end.
+/// Sends SIGTERM and returns the exit status.
 pub(crate) fn terminate(mut child: Child) -> ExitStatus {
     signal(&child, rustix::process::Signal::TERM);
     until("the end after SIGTERM", || child.try_wait().unwrap())
@@ -82,7 +82,7 @@ fn kill(child: &mut Option<Child>) {
 }
 
 impl Fleet {
-    /// Folders, configurations and, with TLS, an authority; nothing runs yet.
+    /// Creates the folders, the configuration files and, with TLS, an authority. No process is started.
     pub(crate) fn new(tls: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let port = loopback::free_addresses(1).unwrap()[0].port();
@@ -126,13 +126,13 @@ impl Fleet {
         fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default()
     }
 
-    /// Gives all workers one secret, by which they mask their updates in runs that ask for it.
+    /// Gives all workers the same federation secret for secure aggregation.
     pub(crate) fn share_secret(&self) {
         let secret = draw_secret();
         (0..WORKERS).for_each(|index| self.tell_secret(index, &secret));
     }
 
-    /// Writes a secret into a worker's configuration, which still takes part in other runs.
+    /// Writes a secret into a worker's configuration, without making secure aggregation mandatory.
     pub(crate) fn tell_secret(&self, index: usize, secret: &str) {
         let file = self.path(&format!("{}.toml", worker_name(index)));
         let text = fs::read_to_string(&file).unwrap();
@@ -189,7 +189,7 @@ impl Fleet {
         kill(&mut self.workers[index]);
     }
 
-    /// Kills a worker, or with the number `WORKERS` the coordinator, and starts it after a pause.
+    /// Kills a worker, or the coordinator if `victim` is `WORKERS`, and restarts it after `pause`.
     pub(crate) fn kill_and_start(&mut self, victim: usize, pause: Duration) {
         if victim == WORKERS {
             self.kill_coordinator();
@@ -211,7 +211,7 @@ impl Fleet {
         command
     }
 
-    /// Runs a command; gives what it prints, one object a line.
+    /// Runs a command and parses each line of its output as JSON.
     pub(crate) fn ask(&self, args: &[&str]) -> Result<Vec<Value>, String> {
         let output = self.command(args).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -221,7 +221,7 @@ impl Fleet {
         Ok(text.lines().map(|line| serde_json::from_str(line).unwrap()).collect())
     }
 
-    /// Body that the coordinator's page answers for a path.
+    /// Fetches a path from the coordinator's status page and returns the body.
     pub(crate) fn page(&self, path: &str) -> String {
         let address = fs::read_to_string(self.path("page")).unwrap();
         let mut stream = TcpStream::connect(&address).unwrap();
@@ -233,12 +233,12 @@ impl Fleet {
         body.to_owned()
     }
 
-    /// Submits a run of so many rounds of SCAFFOLD with so many steps each.
+    /// Submits a SCAFFOLD run with the given numbers of rounds and local steps.
     pub(crate) fn submit(&self, rounds: u64, steps: u64) -> String {
         self.submit_with(rounds, steps, "algorithm = { kind = \"scaffold\" }\n")
     }
 
-    /// Submits such a run with another algorithm, and with whatever else stands in `more`.
+    /// Submits a run whose algorithm and any further settings are given in `more`.
     pub(crate) fn submit_with(&self, rounds: u64, steps: u64, more: &str) -> String {
         let text = format!(
             "name = \"crash\"\nrounds = {rounds}\nseed = 11\nmodel = {{ kind = \"mlp\", hidden = [32] }}\n\
@@ -272,7 +272,7 @@ impl Fleet {
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
-    /// The lines of the metrics of a run.
+    /// Returns a run's metrics records.
     pub(crate) fn metrics(&self, run: &str) -> Vec<Value> {
         self.ask(&["run", "show", run]).unwrap()[0]["metrics"].as_array().unwrap().clone()
     }
@@ -324,7 +324,7 @@ impl Drop for Fleet {
     }
 }
 
-/// A secret for the owners of workers.
+/// Generates a federation secret.
 pub(crate) fn draw_secret() -> String {
     let made = starling().args(["worker", "secret"]).output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
@@ -335,7 +335,7 @@ pub(crate) fn worker_name(index: usize) -> String {
     format!("worker-{}", index + 1)
 }
 
-/// The results of an undisturbed run.
+/// Returns the digests of a fault-free run.
 pub(crate) fn undisturbed(tls: bool, rounds: u64, steps: u64) -> Vec<String> {
     let mut fleet = Fleet::new(tls);
     fleet.start();

@@ -1,5 +1,5 @@
-//! `starling run forget` with real processes: the coordinator is killed in the middle, and the order is carried out
-//! once.
+//! Tests `starling run forget` with real processes. The retraining must happen exactly once, even if the
+//! coordinator is killed in the middle.
 
 use crate::fleet::{Fleet, WORKERS, until};
 use serde_json::Value;
@@ -8,7 +8,7 @@ use std::{fs, time::Duration};
 const ROUNDS: u64 = 8;
 const LEAVER: &str = "worker-2";
 
-/// A run of SCAFFOLD that so many workers begin.
+/// Submits a SCAFFOLD run that needs `workers` workers to start.
 fn submit(fleet: &Fleet, workers: usize) -> String {
     let text = format!(
         "name = \"site\"\nrounds = {ROUNDS}\nseed = 5\nmodel = {{ kind = \"mlp\", hidden = [16] }}\n\

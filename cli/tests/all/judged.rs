@@ -1,9 +1,11 @@
-//! Rows by which a model is judged: not those that it was trained on, and of each hospital its own.
+//! Tests that a tabular model is evaluated on held-out rows, and that each hospital is evaluated on its own
+//! rows.
 
 use serde_json::Value;
 use std::{fmt::Write as _, fs, path::Path, process::Command};
 
-/// Patients of three hospitals; in the third one a high value means the opposite.
+/// Generates a table of patients from three hospitals. In the third, the relation between `crp` and the
+/// diagnosis is reversed.
 fn ward(patients: usize) -> String {
     let mut text = "hospital,crp,age,diagnosis\n".to_owned();
     for patient in 0..patients {
@@ -22,7 +24,7 @@ fn ward(patients: usize) -> String {
     text
 }
 
-/// Output of a command, as JSON, and what it says beside.
+/// Runs a command and returns its JSON output and its standard error.
 fn starling(folder: &Path, line: &str) -> (Value, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
     let output = command.current_dir(folder).args(line.split(' ')).output().unwrap();

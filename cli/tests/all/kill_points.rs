@@ -1,8 +1,8 @@
-//! A simulation that is killed while its main thread changes a file ends, by the same command, as an undisturbed one.
+//! Tests that a simulation killed during any file operation of its main thread resumes to the same result.
 //!
-//! Debian's `strace` kills the process at the n-th system call of a kind, for each n: a kill at a random moment seldom
-//! finds a gap of microseconds. It counts for each thread, so the first calls of others are passed over. Without
-//! `strace` the tests say so and pass, unless `STARLING_STRACE_NEEDED=1`.
+//! Debian's `strace` kills the process at the n-th system call of a kind, for each n, because a randomly
+//! timed kill rarely hits a window of microseconds. It counts per thread, so the first calls of other threads
+//! are skipped. Without `strace` the tests say so and pass, unless `STARLING_STRACE_NEEDED=1`.
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -17,7 +17,7 @@ const RUN: &str = "
     data = { name = 'digits', partition = { kind = 'iid' } }
     simulation = { clients = 3 }
 ";
-/// System calls that change files; `?` allows those that a kind of processor does not have.
+/// System calls that modify files. A leading `?` marks those that some architectures lack.
 const CALLS: [&str; 10] = [
     "?mkdir",
     "mkdirat",
@@ -44,7 +44,7 @@ fn can_trace() -> bool {
     can
 }
 
-/// Runs a simulation to its end; gives its model's digest, the lines of its metrics and the names of its files.
+/// Runs a simulation to its end. Returns its model digest, its number of metrics records and its file names.
 fn finish(folder: &Path, out: &str) -> (Value, usize, BTreeSet<String>) {
     let output =
         Command::new(STARLING).current_dir(folder).args(SIMULATE.split(' ')).arg(out).output().unwrap();
@@ -53,11 +53,11 @@ fn finish(folder: &Path, out: &str) -> (Value, usize, BTreeSet<String>) {
     let out = folder.join(out);
     let lines = fs::read_to_string(out.join("metrics.jsonl")).unwrap().lines().count();
     let names = fs::read_dir(out).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    // A kill after the summary leaves the claim, at which nobody looks any more.
+    // A kill after the summary was written leaves a harmless claim file behind.
     (summary["model_digest"].clone(), lines, names.filter(|name| name != "taken-0").collect())
 }
 
-/// Kills a simulation at a system call; false if it ends before that one.
+/// Kills a simulation at a system call. Returns false if it exits before reaching that call.
 fn kill_at(folder: &Path, out: &str, call: &str, number: usize) -> bool {
     let mut strace = Command::new("strace");
     strace.args(["-f", "-o", "/dev/null", &format!("--trace={call}")]);

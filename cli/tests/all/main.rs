@@ -1,5 +1,5 @@
-//! Tests of the program as real processes, in one test program: separate ones would each compile the fleets, and each
-//! leave a core idle while its last test runs.
+//! Tests that run the `starling` binary as real processes. They form one test binary, because separate ones
+//! would each compile the harness and leave a core idle during their last test.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod approval;

@@ -1,5 +1,5 @@
-//! Secure aggregation between real processes over TLS: the models are those of a run whose coordinator sees each update,
-//! through `kill -9`, too.
+//! Tests secure aggregation between real processes over TLS. The models must match an unmasked run, even
+//! after `kill -9`.
 
 use crate::fleet::{Fleet, WORKERS, draw_secret, now_ms, until};
 use std::time::{Duration, Instant};
@@ -15,7 +15,8 @@ fn a_secure_run_has_the_models_of_one_that_is_not() {
     let mut fleet = Fleet::new(true);
     fleet.share_secret();
     fleet.start();
-    // Means by examples and of all alike, two folds of one vector, scalars in the upload, a stateful rule.
+    // These cover weighted and uniform means, two accumulators for one vector, scalars in the upload, and
+    // client state.
     for kind in ["fedavg", "scaffold", "fednova", "feddyn"] {
         let algorithm = format!("algorithm = {{ kind = \"{kind}\" }}\n");
         let plain = fleet.submit_with(3, 30, &algorithm);
@@ -34,12 +35,13 @@ fn a_secure_run_has_the_models_of_one_that_is_not() {
     }
 }
 
-/// Events with which the phases of a round begin, and how many updates are in by then: training, uploading, taking the
-/// masks off, and the time between two rounds.
+/// The event that starts each phase of a round, and the number of updates received by then. The phases are
+/// training, uploading, unmasking and the time between rounds.
 const PHASES: [(&str, usize); 4] =
     [("round_opened", 0), ("update_applied", 1), ("update_applied", WORKERS), ("round_committed", WORKERS)];
 
-/// Tells whether a phase has begun in a round that was opened after so many events, or the run is over.
+/// Returns whether `phase` has started in a round opened after the first `before` events, or the run has
+/// ended.
 fn has_begun(fleet: &Fleet, before: usize, phase: usize) -> bool {
     let (wanted, updates) = PHASES[phase];
     let events = fleet.watched();
@@ -69,7 +71,7 @@ fn a_secure_run_survives_kills_in_each_phase_and_has_the_same_models() {
             assert!(began.elapsed() < Duration::from_mins(3), "{:?} does not come", PHASES[kill / 3]);
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Another instant of the phase in each run of the test.
+        // Vary the moment within the phase between test runs.
         std::thread::sleep(Duration::from_millis(now_ms() % 10));
         fleet.kill_and_start(victim, Duration::ZERO);
     }

@@ -1,6 +1,6 @@
-//! Ring 3 with a network between: eight peer processes over TLS, each in a network namespace of its own, on a
-//! switch that loses a fifth of all packets, delays them, and cuts links for half a minute; two are killed and one of
-//! them restarted. `tests/namespaces.sh` runs it, as root; it is not part of `cargo test`.
+//! Runs eight peer processes over TLS, each in its own network namespace. The switch between them delays
+//! packets, drops a fifth of them and cuts links for half a minute. Two peers are killed and one is
+//! restarted. `tests/namespaces.sh` runs this test as root, and it is not part of `cargo test`.
 
 use crate::peer_fleet::{Fleet, apart, live};
 use serde_json::Value;
@@ -39,7 +39,7 @@ retry_ms = 500
 evict_after_s = 10.0
 "#;
 
-/// Namespaces and the switch between them; gone when dropped.
+/// The namespaces and the switch between them, which are removed on drop.
 struct Network {
     names: Vec<String>,
     switch: Child,
@@ -52,7 +52,7 @@ fn ip(args: &[&str]) {
 }
 
 impl Network {
-    /// Starts a switch with a port for each peer, and one for whoever asks them.
+    /// Starts a switch with one port per peer and one for the test client.
     fn start() -> Self {
         let names: Vec<String> =
             (0..=PEERS).map(|port| format!("star-{}-{port}", std::process::id())).collect();
@@ -80,7 +80,7 @@ impl Network {
         self.answer()
     }
 
-    /// The peer's only interface, as if its cable were pulled.
+    /// Sets the peer's only interface up or down, like plugging or pulling its cable.
     fn cable(&self, peer: usize, state: &str) {
         ip(&["-n", &self.names[peer], "link", "set", "star0", state]);
     }
@@ -105,7 +105,7 @@ fn rounds(fleet: &Fleet, of: &[usize]) -> Vec<(usize, u64)> {
     of.iter().filter_map(|peer| Some((*peer, fleet.status(*peer)?["round"].as_u64()?))).collect()
 }
 
-/// Looks on for a while; tells how far the peers came and how often the mass was seen balanced.
+/// Observes the peers for a while, and prints their progress and how often the mass was balanced.
 fn watch(fleet: &Fleet, what: &str, of: &[usize], lasts: Duration) {
     let (began, before) = (Instant::now(), rounds(fleet, of));
     let (mut seen, mut standing, mut longest) = (0, Instant::now(), Duration::ZERO);
@@ -136,7 +136,7 @@ fn watch(fleet: &Fleet, what: &str, of: &[usize], lasts: Duration) {
     );
 }
 
-/// Kills two in the middle of a bad network, and starts one of them again.
+/// Kills two peers while the network is faulty, and restarts one of them.
 fn kill_two(fleet: &mut Fleet, left: &[usize]) {
     fleet.kill(3);
     fleet.kill(5);
@@ -192,7 +192,7 @@ fn peers_survive_a_bad_network() {
     println!("frames: {}", network.order("count"));
 }
 
-/// All rounds are done by all who are left, the mass is the published one, and the models are close.
+/// Checks that the remaining peers finish all rounds, conserve the published mass and have similar models.
 fn end_together(fleet: &Fleet, left: &[usize]) {
     let began = Instant::now();
     for peer in left {
@@ -202,7 +202,7 @@ fn end_together(fleet: &Fleet, left: &[usize]) {
     }
     let statuses: Vec<Value> = left.iter().map(|peer| fleet.status(*peer).unwrap()).collect();
     let sum = |key: &str| statuses.iter().map(|status| number(status, key)).sum::<f64>();
-    // Accounts may be larger than what f64 tells to the last unit.
+    // Accounts may be too large for `f64` to represent exactly.
     let (mass, account) = (sum("holding"), sum("account"));
     assert!((mass - account).abs() < 1e-12, "mass {mass}, published {account}");
     assert!(statuses.iter().all(|status| status["balanced"] == true));

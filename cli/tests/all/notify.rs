@@ -1,4 +1,4 @@
-//! A coordinator and a worker as systemd starts them with `Type=notify` and `WatchdogSec=`.
+//! Tests the coordinator and worker under systemd's `Type=notify` and `WatchdogSec=` protocol.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-/// A service, and the socket at which systemd would listen; killed when dropped.
+/// A service process and a stand-in for systemd's notification socket. The process is killed on drop.
 struct Service {
     child: Child,
     socket: UnixDatagram,
@@ -62,7 +62,7 @@ fn systemd_hears_of_the_start_the_life_and_the_end() {
     assert_eq!([coordinator.says(), coordinator.says()], ["READY=1", "WATCHDOG=1"]);
     coordinator.stop();
 
-    // Nobody listens at the coordinator's address: the worker goes on asking.
+    // No coordinator is listening, so the worker keeps retrying.
     let config = format!("name = 'w-1'\ncoordinator = 'http://127.0.0.1:9'\nstate_dir = '{at}/worker'\n");
     let worker = Service::start(folder.path(), "worker", &config);
     assert_eq!([worker.says(), worker.says()], ["READY=1", "WATCHDOG=1"]);

@@ -1,7 +1,7 @@
-//! Peers that train a PyTorch model with BatchNorm, each in a process of its owner's.
+//! Tests peers that train a custom PyTorch model with BatchNorm, each in its own subprocess.
 //!
-//! Needs Python with PyTorch: `STARLING_PYTHON`, or the environment that `.ci/run` makes. Without one the tests say
-//! so and pass, unless `STARLING_PYTHON_NEEDED=1`.
+//! Needs Python with PyTorch: `STARLING_PYTHON`, or the environment that `.ci/run` makes. Without one the
+//! tests say so and pass, unless `STARLING_PYTHON_NEEDED=1`.
 
 use crate::peer_fleet::{Fleet, LIMIT, apart, free_addresses, text};
 use serde_json::Value;
@@ -50,7 +50,7 @@ fn python() -> Option<PathBuf> {
     found
 }
 
-/// Peers of one run; the one of that number begins with other weights.
+/// Starts the peers of one run. The peer at index `apart` gets different initial weights.
 fn peers(python: &Path, apart: Option<usize>) -> Fleet {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let (script, package) = (root.join("tests/fixtures/norm.py"), root.join("../python"));
@@ -72,7 +72,7 @@ fn peers_mix_a_pytorch_model_and_its_statistics() {
     let Some(python) = python() else { return };
     let fleet = peers(&python, None);
     for index in 0..PEERS {
-        // The last round is measured after its end.
+        // The last round is evaluated after the run finishes.
         let is_measured =
             |status: &Value| status["phase"] == "finished" && status["metrics"]["eval_accuracy"].is_number();
         let status = fleet.wait(index, "done and measured", is_measured);

@@ -1,5 +1,5 @@
-//! An algorithm of one's own as people use it: written in Python beside the run file, simulated, allowed by the owners
-//! of workers, and run by a coordinator.
+//! Tests the workflow for a custom algorithm: writing it in Python next to the run file, simulating it,
+//! allowing it on workers and running it on a coordinator.
 
 use crate::fleet::{Fleet, WORKERS, until, worker_name};
 use serde_json::Value;
@@ -80,7 +80,7 @@ fn an_idea_goes_from_a_simulation_to_workers_that_have_allowed_it() {
     let made = json(&starling(&format!("run submit run.toml --watch --json --coordinator {}", fleet.url())));
     let run = made[0]["id"].as_str().unwrap();
     assert_eq!(fleet.digests(run).last().unwrap(), simulated[0]["model_digest"].as_str().unwrap());
-    // Nobody needs the file any more.
+    // The coordinator stores the algorithm, so the Python file is no longer needed.
     let stored = fleet.ask(&["rule", "show", "--run", run]).unwrap();
     assert_eq!(stored[0], *shown);
 }
@@ -117,7 +117,7 @@ fn every_rule_of_the_examples_survives_four_kills_with_compression() {
     }
 }
 
-/// Lets the workers whose files are in a folder run every algorithm.
+/// Configures the workers in `folder` to allow any custom algorithm.
 fn allow_all(folder: &Path) {
     for index in 0..WORKERS {
         let file = folder.join(format!("{}.toml", worker_name(index)));
@@ -152,7 +152,7 @@ fn mistakes_are_said_before_the_run() {
     let idea = "from starling.rule import Rule\nclass A(Rule):\n    def finish(self, run, got, own):\n        \
                 return {'delta': run.delta}, {'drift': own.drfit}\n";
     fs::write(folder.path().join("idea.py"), idea).unwrap();
-    // Nobody should get as far as asking it.
+    // The command should fail before it contacts this listener.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let submit = format!("run submit run.toml --coordinator http://{}", listener.local_addr().unwrap());
     for (from, to, want) in [
@@ -190,7 +190,7 @@ fn a_trial_tells_a_good_rule_from_one_that_parts() {
     assert!(text(&starling("rule check idea.py:B")).contains("`round.share`"));
 }
 
-/// A rule whose server step is no formula; its process tells its id.
+/// A custom algorithm whose server step runs in a Python process, which reports its process id.
 const SOLVED: &str = r#"
 import os
 import numpy as np

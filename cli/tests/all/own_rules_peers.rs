@@ -1,5 +1,5 @@
-//! An algorithm of one's own without a coordinator: simulated peers and real ones run the same formulas, and real ones
-//! ask their owners.
+//! Tests custom algorithms in decentralised runs. Simulated and real peers must compute the same formulas,
+//! and real peers need their owners' permission.
 
 use crate::peer_fleet::{Fleet, LIMIT, free_addresses, starling, text};
 use serde_json::Value;
@@ -21,7 +21,8 @@ evaluation = { every = 10 }
 topology = { kind = 'ring', nodes = 4, retry_ms = 300, evict_after_s = 60.0 }
 ";
 
-/// The run with the formulas of a class, or with a built-in algorithm by its name in small letters.
+/// Returns the run file for a custom algorithm class, or for a built-in algorithm if the name is in lower
+/// case.
 fn run(algorithm: &str) -> String {
     let mut table: toml::Table = RUN.parse().unwrap();
     let mut section = toml::Table::new();
@@ -72,10 +73,10 @@ fn real_peers_whose_owners_allow_it_have_the_models_of_simulated_ones() {
     let folder = tempfile::tempdir().unwrap();
     let summary = simulated(folder.path(), "Tracking");
     let allowed = format!("[rules]\nown = [\"{}\"]\n", digest(&folder.path().join("Tracking.toml")));
-    // Simulated peers have such names.
+    // Use the same names as simulated peers.
     let names: Vec<String> = (1..=4).map(|peer| format!("worker-{peer}")).collect();
     let more = |_| allowed.clone();
-    // What a simulation writes down is a run file without Python.
+    // The run file that a simulation saves does not need Python.
     let run = fs::read_to_string(folder.path().join("Tracking/run.toml")).unwrap();
     let mut fleet = Fleet::start_with(&run, names, free_addresses(4), None, more);
     fleet.wait(1, "the run begins", |status| status["round"].as_u64() >= Some(3));
@@ -104,7 +105,7 @@ fn real_peers_whose_owners_allow_it_have_the_models_of_simulated_ones() {
 fn formulas_of_private_peers_read_changes_with_noise_that_are_paid_for() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("run.toml");
-    // Noise that no training would make: 500 for each weight.
+    // The noise, 500 per weight, is far larger than any training update.
     let private = "rounds = 6\nprivacy = { unit = 'client', adjacency = 'replace_one', mechanism = 'local_gaussian', \
                    clip_norm = 100.0, noise_multiplier = 5.0, delta = 1e-5, sampling = { kind = 'everyone' } }\n";
     let run = run("Halfway").replacen("rounds = 40\n", private, 1);

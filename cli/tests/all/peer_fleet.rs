@@ -1,5 +1,5 @@
-//! Peers as processes that a test may kill and start again, on this machine or each in a network namespace
-//! of its own.
+//! A test harness that runs peers as processes that tests can kill and restart, optionally each in its own
+//! network namespace.
 
 use crate::fleet::daemon;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Everything is over by then, or stuck; a busy machine is given much time.
+/// Timeout after which a peer is considered stuck. It is generous, to allow for a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_mins(4);
 
 pub(crate) struct Fleet {
@@ -19,7 +19,7 @@ pub(crate) struct Fleet {
     /// Names in their certificates.
     pub(crate) names: Vec<String>,
     children: Vec<Option<Child>>,
-    /// Namespaces of the peers and of whoever asks them; `None`: all are on this machine.
+    /// Network namespaces of the peers and of the test client, or `None` to use the host's network.
     inside: Option<(Vec<String>, String)>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn starling(args: &[&str]) -> Command {
     command
 }
 
-/// The program in a network namespace.
+/// Returns a `starling` command that runs in the given network namespace, if any.
 fn starling_in(namespace: Option<&str>, args: &[&str]) -> Command {
     let Some(namespace) = namespace else { return starling(args) };
     let mut command = Command::new("ip");
@@ -46,7 +46,7 @@ fn starling_in(namespace: Option<&str>, args: &[&str]) -> Command {
     command
 }
 
-/// Addresses on this machine at which nobody listens.
+/// Returns unused loopback addresses.
 pub(crate) fn free_addresses(count: usize) -> Vec<String> {
     loopback::free_addresses(count).unwrap().iter().map(ToString::to_string).collect()
 }
@@ -65,7 +65,7 @@ impl Fleet {
         Self::start_at(run, names, addresses, None)
     }
 
-    /// Peers of these names at these addresses, each in its namespace if there are such.
+    /// Starts peers with these names and addresses, in their namespaces if any are given.
     pub(crate) fn start_at(
         run: &str,
         names: Vec<String>,
@@ -75,7 +75,7 @@ impl Fleet {
         Self::start_with(run, names, addresses, inside, |_| String::new())
     }
 
-    /// Starts as [`Self::start_at`] does, with more at the end of each peer's configuration.
+    /// Like [`Self::start_at`], but appends extra settings to each peer's configuration.
     pub(crate) fn start_with(
         run: &str,
         names: Vec<String>,
@@ -126,7 +126,7 @@ impl Fleet {
         self.children[index] = Some(command.spawn().unwrap());
     }
 
-    /// `kill -9`.
+    /// Kills a peer with SIGKILL.
     pub(crate) fn kill(&mut self, index: usize) {
         let mut child = self.children[index].take().unwrap();
         child.kill().unwrap();
@@ -146,7 +146,7 @@ impl Fleet {
         self.ask(&["status"], index)
     }
 
-    /// Waits until `of` says yes to the status of a peer.
+    /// Waits until a peer's status satisfies `of`.
     pub(crate) fn wait(&self, index: usize, what: &str, of: impl Fn(&Value) -> bool) -> Value {
         let began = Instant::now();
         loop {
@@ -178,7 +178,7 @@ pub(crate) fn live(status: &Value) -> usize {
     status["members"].as_array().unwrap().iter().filter(|member| member["live"] == true).count()
 }
 
-/// How far the models are from their mean at most, and how long that is.
+/// Returns the largest distance of a model from the mean model, and the norm of that mean.
 pub(crate) fn apart(models: &[Vec<f32>]) -> (f64, f64) {
     let mean = |k: usize| models.iter().map(|model| f64::from(model[k])).sum::<f64>() / models.len() as f64;
     let mean: Vec<f64> = (0..models[0].len()).map(mean).collect();

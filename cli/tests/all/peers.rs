@@ -1,5 +1,5 @@
-//! Peers in earnest: eight processes over TLS, of which two are killed in the middle and one comes back. The
-//! others go on, nobody's mass is lost or counted twice, and all who live end close together.
+//! Tests eight peer processes over TLS, of which two are killed and one restarts. The others must continue,
+//! conserve mass and end with similar models.
 
 use crate::peer_fleet::{Fleet, LIMIT, apart, live, starling, text};
 use serde_json::Value;
@@ -40,7 +40,7 @@ retry_ms = 300
 evict_after_s = 4.0
 "#;
 
-/// `starling peer observe`, as somebody who takes no part; killed when dropped.
+/// A `starling peer observe` process, which is killed on drop.
 struct Observer {
     child: Child,
     out: PathBuf,
@@ -69,7 +69,7 @@ impl Observer {
         Self { child, out, notes }
     }
 
-    /// The newest look that is as wanted.
+    /// Waits until the observer's latest snapshot satisfies `wanted`, and returns it.
     fn until(&mut self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let began = Instant::now();
         loop {
@@ -105,7 +105,7 @@ fn states(seen: &Value) -> BTreeMap<&'static str, usize> {
     ["alive", "suspect", "left"].map(|state| (state, count(state))).into()
 }
 
-/// A peer as it was seen.
+/// Returns one peer's entry in a snapshot.
 fn peer(seen: &Value, index: usize) -> &Value {
     let name = format!("peer-{index}");
     seen["peers"].as_array().unwrap().iter().find(|peer| peer["name"] == *name).unwrap()
@@ -125,7 +125,7 @@ fn peers_survive_kills_keep_their_mass_and_end_together() {
     for index in &left {
         fleet.wait(*index, "all rounds are done", |status| status["phase"] == "finished");
     }
-    // Whoever was killed for good is evicted, by everybody.
+    // All remaining peers evict the one that was not restarted.
     let began = Instant::now();
     let statuses: Vec<Value> = loop {
         let statuses: Vec<Value> = left.iter().filter_map(|index| fleet.status(*index)).collect();
@@ -137,7 +137,7 @@ fn peers_survive_kills_keep_their_mass_and_end_together() {
         assert!(began.elapsed() < LIMIT, "{statuses:#?}");
         std::thread::sleep(Duration::from_millis(300));
     };
-    // So the observer, which never was one of them, has seen it; it ends with the run.
+    // The observer sees the eviction too, and exits when the run ends.
     let seen = observer.until("the end is seen", |seen| {
         (states(seen)["alive"], states(seen)["left"]) == (PEERS - 1, 1)
             && peer(seen, 5)["phase"] == "finished"
@@ -164,7 +164,7 @@ fn peers_survive_kills_keep_their_mass_and_end_together() {
     let consensus = fleet.ask(&["consensus", "--to", text(&to)], 0).unwrap();
     assert_eq!(consensus["peers"].as_array().unwrap().len(), PEERS - 1);
     assert_eq!(consensus["mass"].as_f64().unwrap(), sum("w"));
-    // A line is written when everybody has reported, or has been waited for.
+    // A metrics record is written once all peers have reported or timed out.
     let last: Value = loop {
         let lines = std::fs::read_to_string(fleet.path("peer-0/metrics.jsonl")).unwrap();
         let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
@@ -211,7 +211,7 @@ delta = 1e-5
 sampling = { kind = "everyone" }
 "#;
 
-/// Checks what each peer has learned about each other, from what they wrote down.
+/// Checks the pairwise privacy loss between peers, computed from their stored records.
 fn learned(fleet: &Fleet) {
     let (run, drawing) = (fleet.path("run.toml"), fleet.path("pairs.svg"));
     let folders: Vec<_> = (0..3).map(|index| fleet.path(&format!("peer-{index}"))).collect();
@@ -225,7 +225,8 @@ fn learned(fleet: &Fleet) {
     let each: Vec<f64> = found["each"].as_array().unwrap().iter().map(|x| x.as_f64().unwrap()).collect();
     for (v, row) in found["epsilon"].as_array().unwrap().iter().enumerate() {
         for (u, epsilon) in row.as_array().unwrap().iter().enumerate() {
-            // In a ring of three all are neighbours: each has what there was, and no more than everybody.
+            // In a ring of three, all peers are neighbours. Each has a high ε, but no more than an observer
+            // of all messages.
             let epsilon = epsilon.as_f64();
             assert_eq!(epsilon.is_none(), v == u, "{found}");
             assert!(epsilon.is_none_or(|epsilon| epsilon > 15.0 && epsilon <= each[u] + 1e-9), "{found}");
@@ -234,7 +235,7 @@ fn learned(fleet: &Fleet) {
     assert!(found["planned"]["most"].as_f64().unwrap() > 15.0 && each.iter().all(|x| *x <= 20.0), "{found}");
     let svg = std::fs::read_to_string(&drawing).unwrap();
     assert!(svg.contains("about peer") && svg.contains("ring-private"), "{svg}");
-    // One that is left out may have told the others anything.
+    // Every peer must be listed, because an omitted one could have forwarded anything.
     let mut less = starling(&["privacy", "pairwise", text(&run), "--peers", text(&folders[0])]);
     let output = less.output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -243,7 +244,7 @@ fn learned(fleet: &Fleet) {
         std::fs::read_to_string(folders[0].join("metrics.jsonl")).unwrap().lines().last().unwrap(),
     )
     .unwrap();
-    // No sketch of a private model is told to those who are no neighbours.
+    // Private runs do not send model sketches to non-neighbours.
     assert!(line["consensus_distance"].is_null() && line["mass"].as_f64() > Some(0.0), "{line}");
 }
 
@@ -255,7 +256,7 @@ fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
     fleet.launch(1);
     for index in 0..3 {
         let status = fleet.wait(index, "all rounds are done", |status| status["phase"] == "finished");
-        // Metrics that nobody paid for stay at home.
+        // Metrics are not covered by the privacy budget, so they are not reported.
         let line = &status["metrics"];
         let line: Value =
             line.as_str().map_or_else(|| line.clone(), |text| serde_json::from_str(text).unwrap());
@@ -270,7 +271,7 @@ fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
         let output = show.output().unwrap();
         let ledger: Value = serde_json::from_slice(&output.stdout).unwrap();
         let releases = ledger["releases"].as_u64().unwrap();
-        // One that was killed between paying and storing pays again, and trains one round less.
+        // A peer killed between charging and storing is charged again, and trains one round fewer.
         assert!(releases == 40, "{ledger}");
         let spent = ledger["epsilon"].as_f64().unwrap();
         assert!(spent <= 20.0 && spent > 19.9, "{ledger}");
@@ -293,7 +294,7 @@ fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
     assert!(!output.status.success() && said.contains("each must noise its own change"), "{said}");
 }
 
-/// Messages are seldom sent twice, since bytes are counted: a busy machine answers late.
+/// Retransmissions are kept rare, because the test counts bytes and a busy machine responds late.
 const METHOD: &str = r#"
 name = "method"
 mode = "decentralised"
@@ -319,11 +320,11 @@ retry_ms = 2_000
 evict_after_s = 60.0
 "#;
 
-/// Scalars of the linear model of 28 × 28 pixels and 10 classes.
+/// Number of parameters in the linear model for 28 × 28 pixels and 10 classes.
 const LINEAR: f64 = 7_850.0;
 
-/// Four peers, of which one is killed in the middle and restarted with what it had stored; the bytes that a
-/// peer sends in a round (the median over those after the kill), for each scalar of the model and message.
+/// Runs four peers, and kills and restarts one of them. Returns the median bytes that a peer sends per
+/// parameter and message, over the rounds after the kill.
 fn with_a_kill(algorithm: &str, steps: u64, graph: &str, messages: f64) -> f64 {
     let run =
         METHOD.replace("ALGORITHM", algorithm).replace("STEPS", &steps.to_string()).replace("GRAPH", graph);
@@ -344,14 +345,14 @@ fn with_a_kill(algorithm: &str, steps: u64, graph: &str, messages: f64) -> f64 {
     }
     let began = Instant::now();
     loop {
-        // Lines follow the rounds that they tell of, and the first may still have to come.
+        // Metrics records lag behind their rounds, so the file may not exist yet.
         let text = std::fs::read_to_string(fleet.path("peer-0/metrics.jsonl")).unwrap_or_default();
         let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         if lines.iter().any(|line| line["round"] == 59) {
             let accuracy =
                 lines.iter().filter_map(|line| line["eval_accuracy"].as_f64()).next_back().unwrap();
             assert!(accuracy > 0.5, "{algorithm}: {accuracy}");
-            // Σ y = Σ g over all peers, measured on what they told each other, also over the kill.
+            // Σ y = Σ g must hold over all peers, according to their reports, even across the kill.
             let errors: Vec<f64> = lines.iter().filter_map(|line| line["tracking_error"].as_f64()).collect();
             let tracks = algorithm.contains("tracking") || algorithm.contains("diging");
             assert_eq!(errors.len() > 40, tracks, "{algorithm}: {} of {} lines", errors.len(), lines.len());
@@ -390,13 +391,12 @@ fn choco_survives_a_kill_and_sends_little() {
 #[test]
 fn relayed_sums_survive_a_kill() {
     let bytes = with_a_kill("kind = \"relaysgd\"", 4, "star", 3.0);
-    // The hub sends as many as there are others, a leaf one.
+    // The hub sends one message per leaf, and a leaf sends one.
     let (message, hub) = (4.0 + 4.0 / LINEAR, bytes);
     assert!(hub == message || hub * 3.0 == message, "{bytes}");
 }
 
-/// Compares what real peers over TLS and simulated ones make of the same run file, peer for peer, bit for
-/// bit.
+/// Checks that real peers over TLS and simulated peers produce bit-identical models from the same run file.
 #[test]
 fn simulated_peers_have_the_models_of_real_ones() {
     let folder = tempfile::tempdir().unwrap();
@@ -425,7 +425,7 @@ fn simulated_peers_have_the_models_of_real_ones() {
     }
 }
 
-/// With one of them killed and restarted, as well: nobody is given up, so that no round is another one.
+/// One peer is also killed and restarted. No peer is evicted, so the rounds stay the same.
 #[test]
 fn real_peers_weigh_changes_by_examples_as_simulated_ones_do() {
     let plain = METHOD
@@ -435,7 +435,7 @@ fn real_peers_weigh_changes_by_examples_as_simulated_ones_do() {
         // With the seed of the fleet's digits.
         .replace("seed = 3", "seed = 1");
     let weighted = format!("{plain}weighting = \"examples\"\n");
-    // Simulated peers have such names.
+    // Use the same names as simulated peers.
     let mut fleet = Fleet::start_named(&weighted, (1..=4).map(|peer| format!("worker-{peer}")).collect());
     fleet.wait(1, "the run begins", |status| status["round"].as_u64() >= Some(3));
     fleet.kill(2);

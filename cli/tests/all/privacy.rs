@@ -1,4 +1,4 @@
-//! `starling privacy` as a script sees it: numbers against references, exit codes, JSON.
+//! Tests `starling privacy`: its results against reference values, its exit codes and its JSON output.
 
 use serde_json::Value;
 use std::process::{Command, Output};
@@ -33,7 +33,7 @@ fn close(got: &Value, want: f64, tolerance: f64) {
 fn epsilon_noise_and_rounds_are_each_others_inverse() {
     let run = "--sampling-rate 0.01 --delta 1e-5";
     let found = json(&format!("epsilon --noise-multiplier 1 --rounds 1000 {run} --accountant all"));
-    // By another implementation of the integral in the complex plane.
+    // The reference value comes from an independent implementation of the contour integral.
     close(&found["epsilon"], 1.828_236_666_516_554_5, 1e-5);
     assert_eq!((&found["unit"], &found["adjacency"]), (&"client".into(), &"add_remove".into()));
     let all = &found["accountants"];
@@ -52,14 +52,14 @@ fn epsilon_noise_and_rounds_are_each_others_inverse() {
     let exact = json("delta --epsilon 1 --noise-multiplier 1 --rounds 1 --accountant gaussian");
     close(&exact["delta"], privacy::Mu::new(1.0).unwrap().delta(1.0), 1e-12);
     assert_fails("delta --epsilon 1 --noise-multiplier 1 --rounds 1 --accountant pure", 1, &["no pure"]);
-    // Replacing moves the sum twice as far.
+    // Replace-one adjacency doubles the sensitivity.
     let far = json("epsilon --noise-multiplier 2 --rounds 4 --delta 1e-5 --adjacency replace_one");
     close(
         &far["epsilon"],
         json("epsilon --noise-multiplier 1 --rounds 4 --delta 1e-5")["epsilon"].as_f64().unwrap(),
         1e-9,
     );
-    // No finite ε at δ = 0 is null, not a number.
+    // At δ = 0 there is no finite ε, which is reported as null.
     assert!(json("epsilon --noise-multiplier 1 --rounds 1 --delta 0")["epsilon"].is_null());
 }
 
@@ -122,7 +122,7 @@ fn an_exported_ledger_is_recomputed() {
     assert_eq!((found["releases"].as_u64(), found["resets"].as_u64()), (Some(1000), Some(0)));
     assert_fails(&format!("verify {path} --claimed 1.8"), 1, &["above the claimed 1.8"]);
     assert_fails(&format!("verify {path} --claimed nan"), 64, &["`--claimed` is NaN"]);
-    // A reset hides nothing, and a torn line is told.
+    // Entries before a reset are still reported, and so is a truncated last line.
     std::fs::write(&file, format!("{text}{}\n{{\"entry\":\"rel", r#"{"entry":"reset","reason":"new data"}"#))
         .unwrap();
     let found = json(&format!("verify {path}"));
@@ -154,7 +154,7 @@ fn an_audit_passes_the_mechanism_and_fails_broken_ones() {
 
 #[test]
 fn an_audit_catches_half_the_noise_and_a_missing_clip_of_every_mechanism() {
-    // Shares claim the bound of Rényi divergences and no μ, and what so few trials can prove at δ = 1e-5 is less.
+    // Distributed noise claims only a Rényi bound and no μ, and few trials can prove less at δ = 1e-5.
     for (mechanism, more, trials) in [
         ("dp-ftrl", "--rounds 6", 1200),
         ("dp-sgd", "--sampling-rate 1", 1600),
@@ -166,7 +166,7 @@ fn an_audit_catches_half_the_noise_and_a_missing_clip_of_every_mechanism() {
         let run = format!("audit --mechanism {mechanism} --noise-multiplier {z} --trials {trials} {more}");
         let sound = json(&run);
         assert!(sound["violated"] == false && sound["mechanism"] == mechanism, "{sound}");
-        // Not because it sees nothing.
+        // Confirm that the audit passed despite detecting some leakage.
         assert!(sound["epsilon_at_least"].as_f64() > Some(0.5), "{sound}");
         for mutation in ["half-noise", "no-clip"] {
             let output =
@@ -185,7 +185,7 @@ fn an_audit_catches_half_the_noise_and_a_missing_clip_of_every_mechanism() {
     );
 }
 
-/// Ten pictures of 4 × 4 pixels, as MNIST comes.
+/// Writes ten 4 × 4 images in MNIST's format.
 fn pictures(folder: &std::path::Path) {
     for split in ["train", "t10k"] {
         let mut images = vec![0, 0, 8, 3, 0, 0, 0, 10, 0, 0, 0, 4, 0, 0, 0, 4];
@@ -211,13 +211,14 @@ fn a_count_is_drawn_once_kept_paid_for_and_then_told() {
     let classes = ask("--name labels --what classes");
     let first = json(&classes);
     assert!(first["paid"] == true && first["values"].as_array().unwrap().len() == 10, "{first}");
-    // σ = 40 on a norm of 1: its Rényi bound, and no less than that of the continuous Gaussian.
+    // With σ = 40 and sensitivity 1, ε is the Rényi bound, which is at least that of the continuous Gaussian.
     let least = privacy::Mu::new(1.0 / 40.0).unwrap().epsilon(1e-5);
     let epsilon = first["epsilon"].as_f64().unwrap();
     assert!(epsilon >= least * 0.999 && epsilon < 2.0 * least, "{epsilon} {least}");
     let again = json(&classes);
     assert!(again["paid"] == false && again["values"] == first["values"], "{again}");
-    // A crash after the draw and before the line that pays: the same numbers, and they are paid for.
+    // Simulate a crash between sampling and charging the ledger. The same values must be returned, and
+    // charged.
     let ledger = state.join("ledger/d.jsonl");
     let lines = std::fs::read_to_string(&ledger).unwrap();
     let opened = lines.find('\n').unwrap() + 1;
@@ -225,7 +226,7 @@ fn a_count_is_drawn_once_kept_paid_for_and_then_told() {
     let after = json(&classes);
     assert!(after["paid"] == true && after["values"] == first["values"], "{after}");
     assert_eq!(std::fs::read_to_string(&ledger).unwrap(), lines);
-    // Another draw is another release.
+    // A new sample is a new release.
     let more = json(&ask("--name all --what records"));
     assert!(more["epsilon"].as_f64() > Some(epsilon), "{more}");
     assert_fails(&ask("--name labels --what records"), 64, &["drawn as {what:classes} with deviation 40"]);
@@ -247,7 +248,7 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
         let [data, state, run] = [&data, &state, &run].map(|path| path.to_str().unwrap());
         format!("release --data {data} --dataset d --state-dir {state} --run {run} --deviation 0.01 {more}")
     };
-    // Ten records, and next to no noise.
+    // Ten records and almost no noise.
     let metrics = json(&ask("--name m --what metrics --up-to 10"));
     let told = &metrics["told"];
     assert!(metrics["paid"] == true && told["examples"] == 10, "{metrics}");
@@ -265,7 +266,7 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
     let norms = json(&ask("--name g --what quantiles --up-to 50"));
     let median = norms["told"][0]["value"].as_f64().unwrap();
     assert!(norms["of"] == "gradient_norm" && (1.0..50.0).contains(&median), "{norms}");
-    // A crash after the draw and before the line that pays.
+    // Simulate a crash between sampling and charging the ledger.
     let ledger = state.join("ledger/d.jsonl");
     let lines = std::fs::read_to_string(&ledger).unwrap();
     let last = lines.trim_end().rfind('\n').unwrap() + 1;
@@ -290,7 +291,7 @@ fn one_training_run_is_attacked_with_many_canaries() {
         assert!(mechanism.starts_with("dp-ftrl") || (claimed - 1.0).abs() < 1e-9, "{sound}");
         let (least, epsilon) = (&sound["mu_at_least"], &sound["epsilon_at_least"]);
         assert!(epsilon.as_f64() < sound["claimed_epsilon"].as_f64(), "{sound}");
-        // Not because it sees nothing.
+        // Confirm that the audit passed despite detecting some leakage.
         assert!(least.as_f64() < Some(claimed) && least.as_f64() > Some(0.3 * claimed), "{sound}");
         assert!(epsilon.as_f64() > Some(1.0) && sound["guesses"] == 400, "{sound}");
         for broken in ["half-noise", "no-clip"] {
@@ -300,7 +301,7 @@ fn one_training_run_is_attacked_with_many_canaries() {
             assert!(found["violated"] == true && found["mu_at_least"].as_f64() > Some(claimed), "{found}");
         }
     }
-    // With a draw there is no μ, and the claim is what the ledger says.
+    // With subsampling there is no μ, so the claimed ε is the ledger's.
     let drawn =
         json(&format!("{run} --mechanism central --noise-multiplier 2 --sampling-rate 0.5 --canaries 200"));
     assert!(drawn["claimed_mu"].is_null() && drawn["violated"] == false, "{drawn}");
@@ -343,7 +344,7 @@ fn peers_far_away_learn_less_and_runs_without_a_promise_are_refused() {
     let found = json(&write(6, ""));
     let at = |matrix: &Value, v: usize, u: usize| matrix[v][u].as_f64().unwrap();
     let (proved, linear) = (&found["epsilon"], &found["linear"]["epsilon"]);
-    // μ = 2/10·√rounds; a neighbour sees all of them, the farthest the first three.
+    // μ = 2/10·√rounds. A neighbour sees all six rounds, and the farthest peer sees only the first three.
     let epsilon = |mu: f64| privacy::Mu::new(mu).unwrap().epsilon(1e-5);
     assert!((at(proved, 0, 1) - epsilon(0.2 * 6.0_f64.sqrt())).abs() < 1e-9, "{found}");
     assert!((at(proved, 0, 4) - epsilon(0.2 * 3.0_f64.sqrt())).abs() < 1e-9, "{found}");
@@ -360,7 +361,7 @@ fn peers_far_away_learn_less_and_runs_without_a_promise_are_refused() {
     let drawn = format!("{} --svg {}", write(6, ""), drawing.to_str().unwrap());
     assert_eq!(json(&drawn)["drawing"], drawing.to_str().unwrap());
     let svg = std::fs::read_to_string(&drawing).unwrap();
-    // Eight peers, twice: proved, and with the noise between.
+    // Two 8 × 8 matrices: the proven bound, and the estimate that credits intermediate noise.
     assert!(svg.matches("<rect x=").count() == 128 && svg.contains("if changes did not react"), "{svg}");
     assert_fails(&drawn, 73, &["--force"]);
     let text = starling(&write(6, ""));

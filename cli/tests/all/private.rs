@@ -1,5 +1,5 @@
-//! `kill -9` of a coordinator during a private run: whatever model the store has is in its ledger, no
-//! round is paid for twice, and the ε that is shown is the one that the exported ledger gives.
+//! Tests `kill -9` of the coordinator during a private run. Every stored model must be in the ledger, no
+//! round may be charged twice, and the reported ε must match the exported ledger.
 
 use crate::fleet::{Fleet, until};
 use privacy::{Entry, Journal, accountants::report};
@@ -29,7 +29,7 @@ fn export(fleet: &Fleet) -> Journal {
     Journal::parse(&fs::read_to_string(&file).unwrap()).unwrap()
 }
 
-/// Rounds that the ledger has, in its order.
+/// Returns the rounds recorded in the ledger, in order.
 fn paid(journal: &Journal) -> Vec<u64> {
     let round = |entry: &Entry| match entry {
         Entry::Released { round, .. } => Some(*round),
@@ -44,7 +44,7 @@ fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
     fleet.start();
     let run = submit(&fleet).unwrap();
     for kill in 0..KILLS {
-        // At moments that have nothing to do with the rounds.
+        // Kill at times unrelated to the round boundaries.
         std::thread::sleep(Duration::from_millis(137 + 211 * kill as u64));
         fleet.kill_coordinator();
         fleet.start_coordinator();
@@ -65,7 +65,7 @@ fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
     let told = fleet.ask(&["privacy", "ledger", "show", "digits"]).unwrap();
     assert!((told[0]["epsilon"].as_f64().unwrap() - shown).abs() < 1e-9, "{told:?}");
 
-    // The page says the same as the ledger, to the last digit, and so does what Prometheus reads.
+    // The status page and the Prometheus metrics must match the ledger exactly.
     let page: Value = serde_json::from_str(&fleet.page(&format!("/runs/{run}.json"))).unwrap();
     assert_eq!(page["privacy"]["epsilon"], told[0]["epsilon"], "{page}");
     assert_eq!(page["privacy"]["accountant"], told[0]["accountant"]);
@@ -75,7 +75,7 @@ fn a_release_is_in_the_ledger_whenever_the_coordinator_dies() {
     let scraped = metrics.lines().find_map(|text| text.strip_prefix(&line)).unwrap();
     assert_eq!(scraped.parse::<f64>().ok(), told[0]["epsilon"].as_f64());
 
-    // A budget that is spent stays so, until an operator says otherwise, with a reason.
+    // A spent budget stays spent until an operator resets it and gives a reason.
     let refused = submit(&fleet).unwrap_err();
     assert!(refused.contains("not even one round fits"), "{refused}");
     let reset = fleet.ask(&["privacy", "ledger", "reset", "digits", "--reason", "new clients"]).unwrap();

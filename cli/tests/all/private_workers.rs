@@ -1,5 +1,5 @@
-//! Workers that add the noise themselves, as processes: `kill -9` of one neither loses nor doubles what its
-//! ledger has paid, its owner's budget admits a run whole or not at all, and only its owner's word begins anew.
+//! Tests worker processes that add noise locally. A `kill -9` must not lose or duplicate a ledger entry, the
+//! owner's budget admits a run entirely or not at all, and only the owner can reset it.
 
 use crate::fleet::{Fleet, until};
 use privacy::{Entry, Journal, accountants::report};
@@ -26,7 +26,7 @@ fn submit(fleet: &Fleet, name: &str, rounds: u64, steps: u64, privacy: &str) -> 
 const STEPS: &str = "unit = \"record\"\nadjacency = \"zero_out\"\nmechanism = \"dp_sgd\"\n\
                      sampling = { kind = \"poisson\", rate = 0.2 }\n";
 
-/// A worker's own ledger, as its owner sees it.
+/// Exports a worker's local ledger.
 fn ledger(fleet: &Fleet, worker: &str) -> Journal {
     let file = fleet.path("own.jsonl");
     let (dir, to) = (fleet.path(worker), file.to_str().unwrap());
@@ -61,7 +61,7 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
     let promise = format!("{STEPS}epsilon = 8.0\n");
     let run = submit(&fleet, "steps", ROUNDS, 300, &promise).unwrap();
     for kill in 0..4 {
-        // At moments that have nothing to do with the rounds.
+        // Kill at times unrelated to the round boundaries.
         std::thread::sleep(Duration::from_millis(151 + 229 * kill));
         fleet.kill_worker(0);
         fleet.start_worker(0);
@@ -74,14 +74,14 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
         let own = ledger(&fleet, worker);
         assert_eq!(rounds(&own, &run), want, "{worker}: each round once");
         let epsilon = report::epsilon(own.ledger(), 1e-5, 1).epsilon;
-        // The run's own ε, which the coordinator shows, is that of a worker that was always there.
+        // The ε that the coordinator reports is that of a worker that took part in every round.
         let told = metrics.last().unwrap()["epsilon"].as_f64().unwrap();
         assert!((epsilon - told).abs() < 1e-9 && told <= 8.0 && told > 7.9, "{epsilon} {told}");
     }
-    // Nothing of the records but the noisy updates has left.
+    // Only the noisy updates leave the workers, so there is no training loss.
     assert!(metrics.iter().all(|line| line["train_loss"].is_null()), "{metrics:?}");
 
-    // A budget that is spent stays so, on the coordinator's ledger and on the workers'.
+    // A spent budget stays spent, in both the coordinator's ledger and the workers'.
     let refused = submit(&fleet, "again", ROUNDS, 300, &promise).unwrap_err();
     assert!(refused.contains("not even one round fits"), "{refused}");
     let reset = ["privacy", "ledger", "reset", "digits", "--reason", "a test"];
@@ -100,7 +100,7 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
         told.iter().filter_map(|event| event["detail"].as_str().map(str::to_owned)).collect();
     assert!(why.iter().any(|why| why.contains("holds ε = ")), "{told:?}");
 
-    // Its owner's word, while it does not run.
+    // The owner can reset the worker's ledger only while the worker is stopped.
     let dir = fleet.path("worker-2");
     let own = [&reset[..], &["--state-dir", dir.to_str().unwrap()]].concat();
     assert!(fleet.ask(&own).unwrap_err().contains("stop the worker first"));
@@ -109,8 +109,8 @@ fn a_worker_pays_once_for_each_round_whenever_it_dies() {
     assert_eq!(ledger(&fleet, "worker-2").resets(), 1);
 }
 
-/// Noise by workers on their uploads, in shares of all, and by the coordinator over all rounds: whichever
-/// process dies between noise, ledger and release.
+/// Covers local noise, distributed noise and correlated central noise, with processes killed between adding
+/// noise, charging and releasing.
 #[test]
 fn every_mechanism_has_paid_for_what_left_whoever_dies() {
     const FEW: u64 = 8;
@@ -119,12 +119,12 @@ fn every_mechanism_has_paid_for_what_left_whoever_dies() {
                  sampling = { kind = \"everyone\" }\nepsilon = 8.0\n";
     let shares = "unit = \"client\"\nadjacency = \"zero_out\"\nmechanism = \"skellam\"\nleast_shares = 3\n\
                   sampling = { kind = \"everyone\" }\nepsilon = 8.0\n";
-    // Masks keep the coordinator from single updates, so that each worker counts what it learns.
+    // With masking, each worker also accounts for what the coordinator learns from the sum.
     let masked = shares.replace("least_shares = 3", "least_shares = 2") + "[secure]\n";
     let correlated = "unit = \"client\"\nadjacency = \"zero_out\"\nmechanism = \"dp_ftrl\"\nepsilon = 8.0\n\
                       participation = { most = 8 }\n\
                       strategy = { kind = \"toeplitz\", factor = { kind = \"square_root\" } }\n";
-    // Rounds in the coordinator's ledger in the end, and in a worker's.
+    // Each case lists the rounds expected in the coordinator's ledger and in a worker's.
     for (name, privacy, central, own) in [
         ("local", local, &each, Some(&each)),
         ("shares", shares, &each, None),
@@ -165,7 +165,7 @@ fn every_mechanism_has_paid_for_what_left_whoever_dies() {
     }
 }
 
-/// The coordinator's ledger; none: nothing was paid yet.
+/// Exports the coordinator's ledger, which is empty if nothing has been charged yet.
 fn central_ledger(fleet: &Fleet) -> Journal {
     let file = fleet.path("central.jsonl");
     let to = file.to_str().unwrap();
@@ -202,7 +202,7 @@ fn an_owner_has_a_budget_whatever_a_run_asks_for() {
     let event = told.iter().find(declined).unwrap_or_else(|| panic!("{told:?}"));
     let detail = event["detail"].as_str().unwrap();
     assert!(detail.contains(&spent) && detail.contains("above the budget of 3"), "{spent}: {detail}");
-    // A run that asks for less than noise on the worker does not get the data at all.
+    // A run without local noise gets no access to the data.
     let plain = fleet.submit(2, 1);
     let log = until("refused", || {
         let log = fleet.log("worker-1");

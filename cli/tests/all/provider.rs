@@ -1,5 +1,4 @@
-//! A federation that tunes a prompt for a model that only answers, with a provider on this machine and a worker that is
-//! killed on the way.
+//! Tests black-box prompt tuning against a local model provider, with one worker killed during the run.
 
 use crate::fleet::{Fleet, WORKERS, spawn, until, worker_name};
 use std::{fs, process::Child, process::Command};
@@ -7,7 +6,7 @@ use std::{fs, process::Child, process::Command};
 const BUDGET: u64 = 4_000;
 const ROUNDS: u64 = 6;
 
-/// Ends the provider, however the test does.
+/// A provider process, which is killed on drop.
 struct Provider(Child);
 
 impl Drop for Provider {
@@ -17,7 +16,7 @@ impl Drop for Provider {
     }
 }
 
-/// Trains a model on digits and puts it behind an address, which every worker learns.
+/// Trains a model on digits, serves it as a provider and configures every worker to use it.
 fn with_provider(fleet: &Fleet) -> Provider {
     let run = fleet.path("trained.toml");
     let text = "name = \"trained\"\nrounds = 2\nmodel = { kind = \"linear\" }\nlocal = { lr = 0.05 }\n\
@@ -71,7 +70,7 @@ fn submit(fleet: &Fleet, rounds: u64) -> String {
     made[0]["id"].as_str().unwrap().to_owned()
 }
 
-/// Judges the prompt of a run by the provider, and by the saved model that stands behind it.
+/// Evaluates a run's prompt through the provider, and directly on the saved model behind it.
 fn judge(fleet: &Fleet, run: &str) {
     let prompt = fleet.path("prompt.safetensors");
     fleet.ask(&["run", "export", run, "--to", prompt.to_str().unwrap()]).unwrap();
@@ -125,7 +124,7 @@ fn a_prompt_is_tuned_within_the_budget_though_a_worker_is_killed() {
 
     judge(&fleet, &run);
 
-    // Each worker would be asked for 100,000 examples and a mini-batch twice, and says so before it asks for one.
+    // Each worker would need 100,000 queries plus two mini-batches, and declines before making any.
     let run = submit(&fleet, 1_000);
     until("a worker that declines", || {
         fleet.log("worker-2").contains("100,010 more are needed").then_some(())

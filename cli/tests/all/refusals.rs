@@ -1,4 +1,4 @@
-//! Exit codes and advice of a program that cannot go on.
+//! Tests the exit codes and advice that accompany fatal errors.
 
 use crate::fleet::{Fleet, spawn, until};
 use std::process::Command;

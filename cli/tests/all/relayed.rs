@@ -1,5 +1,5 @@
-//! A region with a certificate authority of its own, behind a relay that is killed: what the manual says, with real
-//! processes.
+//! Tests the documented relay setup with real processes: a region with its own certificate authority, behind
+//! a relay that is killed.
 
 use crate::fleet::{Fleet, WORKERS, spawn, until};
 use serde_json::Value;
@@ -12,7 +12,7 @@ use std::{
 
 const ROUNDS: u64 = 8;
 
-/// A child that does not outlive its test.
+/// A child process that is killed on drop.
 struct Kept(Child);
 
 impl Drop for Kept {

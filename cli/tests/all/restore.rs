@@ -1,5 +1,5 @@
-//! An old copy of a coordinator's folder in the place of the folder: what only its workers know is noticed, and what
-//! was released stays paid for.
+//! Tests restoring the coordinator's folder from an old backup. Workers must reveal the missing rounds, and
+//! those releases must stay charged to the privacy budget.
 
 use crate::fleet::{Fleet, WORKERS, terminate, until};
 use std::{fs, process::Command};
@@ -30,7 +30,7 @@ fn submit(fleet: &Fleet, name: &str) -> Result<String, String> {
     Ok(made[0]["id"].as_str().unwrap().to_owned())
 }
 
-/// ε of everything that was released, as the ledger counts it.
+/// Returns the total ε in the ledger.
 fn spent(fleet: &Fleet) -> Option<f64> {
     fleet.ask(&["privacy", "ledger", "show", "digits"]).ok()?.first()?["epsilon"].as_f64()
 }

@@ -1,5 +1,5 @@
-//! `starling simulate`, `compare` and `evaluate` as people call them: a sweep, the same again, a death
-//! in the middle, and what is said about the results.
+//! Tests `starling simulate`, `compare` and `evaluate`: running and repeating a sweep, resuming after a kill,
+//! and reporting results.
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -114,7 +114,7 @@ fn a_killed_or_interrupted_simulation_goes_on_with_the_same_bytes() {
     let read = |out: &str| std::fs::read(folder.path().join(out).join("metrics.jsonl")).unwrap();
     for signal in [Signal::KILL, Signal::INT, Signal::TERM] {
         let out = format!("{signal:?}");
-        // Whoever is asked to stop writes where it is, however seldom it would have.
+        // A graceful stop writes a checkpoint regardless of the checkpoint interval.
         let killed = signal == Signal::KILL;
         let seldom = if killed { "--checkpoint 0" } else { "--checkpoint 1000" };
         let ended = cut_off(folder.path(), &line(&out).replace("--checkpoint 0", seldom), signal);
@@ -157,7 +157,7 @@ fn points_run_side_by_side_and_stop_in_time() {
     let folder = prepare(RUN);
     let path = folder.path();
     let one = json(&starling(path, "simulate run.toml --examples 400 --out one --json"));
-    // Before anything was trained, and again: nothing is lost, and what is left is said.
+    // Stop twice before any training. Nothing is lost, and the remaining work is reported.
     for _ in 0..2 {
         let stopped = starling(path, "simulate run.toml --examples 400 --out side --time-limit 0 --json");
         let said = String::from_utf8_lossy(&stopped.stderr).into_owned();

@@ -1,4 +1,5 @@
-//! A site's policy with real processes and the sample tables: what `worker history` prints, and what a refusal reveals.
+//! Tests site policies with real processes and the sample tables, including the output of `worker history`
+//! and the information that a refusal reveals.
 
 use crate::fleet::{Fleet, WORKERS, until, worker_name};
 use serde_json::Value;

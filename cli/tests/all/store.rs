@@ -1,4 +1,4 @@
-//! The disk under a coordinator: it fails and is mended, and what is on it is damaged or not ours.
+//! Tests the coordinator's storage with a disk that fails and recovers, and with corrupt or foreign files.
 
 use crate::fleet::{Fleet, WORKERS, spawn, terminate, undisturbed, until};
 use std::{
@@ -14,7 +14,7 @@ use tonic_health::pb::{
 const ROUNDS: u64 = 6;
 const STEPS: u64 = 1_000;
 
-/// A coordinator's command to whose files a limit may be set: by default a process that exceeds it dies.
+/// Returns a coordinator command that ignores SIGXFSZ, so that exceeding a file size limit does not kill it.
 fn limited(fleet: &Fleet, before: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("trap '' XFSZ; {before} exec \"$0\" coordinator --config \"$1\"")]);
@@ -84,8 +84,8 @@ fn a_disk_that_fails_and_is_mended_loses_nothing() {
     assert_eq!(fleet.events(&run), events, "what was told is on the disk");
 }
 
-/// A library whose `fdatasync` fails once for a file whose path has the words that `FAIL_SYNC` holds, and removes that: what
-/// the system tells once, after it has lost a write.
+/// Source of a preload library that makes `fdatasync` fail once, for a file whose path contains the text in
+/// the `FAIL_SYNC` file. It then deletes that file, because the kernel also reports a lost write only once.
 const FAILING_SYNC: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -113,7 +113,7 @@ int fdatasync(int file) {
 }
 "#;
 
-/// A coordinator's command with such a library, and the file that makes a sync fail.
+/// Returns a coordinator command that preloads that library, and the path of the trigger file.
 fn forgetful(fleet: &Fleet) -> (Command, std::path::PathBuf) {
     let (source, library) = (fleet.path("sync.c"), fleet.path("sync.so"));
     fs::write(&source, FAILING_SYNC).unwrap();
@@ -145,7 +145,7 @@ fn after_a_failed_sync_everything_is_written_again() {
     assert!(fleet.log("coordinator").contains("the store failed"), "it is told");
     assert_ne!(fs::metadata(&database).unwrap().ino(), before, "the database is another file");
 
-    // Its first part is synced while the others are written.
+    // The first part of a large vector is synced while the rest is still being written.
     let large = "name = \"large\"\nrounds = 1\nmodel = { kind = \"flat\", parameters = 20000000 }\n[data]\nname = \"none\"\n";
     fs::write(fleet.path("large.toml"), large).unwrap();
     let file = fleet.path("large.toml");
@@ -156,7 +156,7 @@ fn after_a_failed_sync_everything_is_written_again() {
     submit().unwrap();
 }
 
-/// The exit code and the log of a coordinator that must not start.
+/// Starts a coordinator that must exit with an error, and returns its log.
 fn refused(fleet: &Fleet, before: &str) -> String {
     let log = fleet.path("refused.log");
     let _ = fs::remove_file(&log);
@@ -208,7 +208,7 @@ fn what_cannot_be_used_is_refused_with_the_reason() {
     assert!(refused(&fleet, "").contains("starling.redb cannot be opened"));
     fs::write(&database, &whole).unwrap();
 
-    // Mended, it starts.
+    // Once the problem is fixed, the coordinator starts.
     fleet.start_coordinator();
     assert_eq!(terminate(fleet.coordinator.take().unwrap()).code(), Some(0));
 
@@ -218,10 +218,10 @@ fn what_cannot_be_used_is_refused_with_the_reason() {
     fs::write(foreign.join("holiday.jpg"), b"x").unwrap();
     let text = refused(&fleet, &with(foreign.to_str().unwrap()));
     assert!(text.contains("is not empty and holds no starling.redb"), "{text}");
-    // A folder in which nobody, not even root, can make one.
+    // Not even root can create a folder here.
     let text = refused(&fleet, &with("/proc/starling"));
     assert!(text.contains("/proc/starling") && text.contains("cannot be created"), "{text}");
-    // A disk that takes no byte.
+    // Simulate a disk that rejects every write.
     let text = refused(&fleet, "ulimit -f 0;");
     assert!(text.contains("File too large"), "{text}");
     read_only(&fleet, &dir);
@@ -251,7 +251,7 @@ fn a_damaged_model_stops_its_run_and_nothing_else() {
     assert_ne!(state(&fleet, &hurt)[0], "failed");
 }
 
-/// Root may write everywhere: where the test runs as root, permissions bind nobody.
+/// Checks a read-only store. Permissions have no effect if the test runs as root.
 fn read_only(fleet: &Fleet, dir: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let set = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();

@@ -1,4 +1,4 @@
-//! Sweeps that many processes share, single points of them, and clients that the data name.
+//! Tests sweeps shared by many processes, running single trials, and clients defined by a data column.
 
 use serde_json::Value;
 use std::{
@@ -61,7 +61,7 @@ fn eight_processes_share_a_hundred_points_and_two_that_die_leave_theirs_to_the_o
     let path = folder.path();
     let alone = json(&starling(path, "simulate run.toml --examples 100 --threads 1 --out alone --json"));
     let shared = "simulate run.toml --examples 100 --threads 1 --checkpoint 0 --out shared --json";
-    // A thread each, since a process waits while its pipe is full.
+    // Read each output on its own thread, because a process blocks while its pipe is full.
     let collect = |child: Child| std::thread::spawn(|| child.wait_with_output().expect("it ends"));
     let start = || command(path, shared).spawn().expect("the binary was built");
     let mut doomed = [start(), start()];
@@ -81,7 +81,7 @@ fn eight_processes_share_a_hundred_points_and_two_that_die_leave_theirs_to_the_o
     let mut outputs: Vec<Output> = outputs.map(|thread| thread.join().expect("it ends")).collect();
     outputs.push(starling(path, shared));
     assert!(outputs[2..].iter().all(|output| output.status.success()), "{outputs:?}");
-    // The line of a point that was done may have died with its process, or be cut off.
+    // A killed process may lose or truncate the output line of a finished trial.
     let whole = |output: &Output| -> Vec<Value> {
         String::from_utf8_lossy(&output.stdout)
             .lines()

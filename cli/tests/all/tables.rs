@@ -1,10 +1,11 @@
-//! Three sites whose tables come from different programs, as people bring them: one schema, one model, and a fourth
-//! file that the model scores. And three sites whose texts have different letters.
+//! Tests schema negotiation between three sites whose tables were exported by different tools. They train one
+//! model, which then scores a fourth file. Also tests three sites whose texts use different alphabets.
 
 use crate::fleet::{Fleet, until};
 use std::{fs, path::Path, process::Command};
 
-/// Two quantities of which the first tells the diagnosis, a word that tells nothing, and an identifier.
+/// Generates rows with an identifier, two numbers, an uninformative category and a diagnosis that the first
+/// number predicts.
 fn patients(from: usize, count: usize) -> Vec<[String; 5]> {
     let patient = |i: usize| {
         let ill = i.is_multiple_of(3);
@@ -45,12 +46,13 @@ fn starling(folder: &Path, arguments: &[&str]) -> Result<String, String> {
     if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
 }
 
-/// Writes a table for each site, and lets the sites know of them.
+/// Writes a table for each site and configures its worker to use it.
 fn with_tables(tables: [String; 3]) -> Fleet {
     with_files("csv", "kind = \"table\"", tables)
 }
 
-/// Writes a file with this ending for each site, and lets the sites know how it is read.
+/// Writes a file with this extension for each site, and configures its worker with the dataset settings in
+/// `keys`.
 fn with_files(ending: &str, keys: &str, files: [String; 3]) -> Fleet {
     let fleet = Fleet::new(false);
     for (name, file) in ["worker-1", "worker-2", "worker-3"].into_iter().zip(files) {

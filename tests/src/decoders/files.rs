@@ -1,4 +1,4 @@
-//! Decoders of files: identities, client state, data sets.
+//! Fuzz targets for file decoders: identities, client state and datasets.
 
 use super::Reader;
 use crate::memory_dir;
@@ -29,7 +29,7 @@ fn put(path: &Path, bytes: &[u8]) {
     fs::write(path, bytes).expect("the folder is ours");
 }
 
-/// Loads both halves; what can be loaded must be usable.
+/// Loads the train and test splits, and checks that any split that loads is usable.
 fn load(source: &Source, sequence: usize) -> bool {
     let mut accepted = false;
     for split in [Split::Train, Split::Test] {
@@ -43,12 +43,12 @@ fn load(source: &Source, sequence: usize) -> bool {
     accepted
 }
 
-/// An identity's file, and an authority's.
+/// Fuzzes the identity and certificate authority file formats.
 pub(super) fn bundle(data: &[u8]) -> bool {
     let dir = memory_dir();
     let file = dir.path().join("identity.pem");
     put(&file, data);
-    // A key that others may read is refused before anything is read.
+    // A key file that other users can read is rejected before it is parsed.
     fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("the folder is ours");
     let mut accepted = false;
     if let Ok(Some(bundle)) = Bundle::load(&file) {
@@ -67,7 +67,7 @@ pub(super) fn bundle(data: &[u8]) -> bool {
 const WORKER: &str = "w";
 const RUN: &str = "fuzz-1";
 
-/// A client state's file; the checksum is made right unless the first byte is odd.
+/// Fuzzes the client state file. The checksum is corrected unless the first byte is odd.
 pub(super) fn state(data: &[u8]) -> bool {
     let (run, worker): (RunId, WorkerName) = (name(RUN), name(WORKER));
     let Some((first, content)) = data.split_first() else { return false };
@@ -87,7 +87,7 @@ pub(super) fn state(data: &[u8]) -> bool {
             drop(states);
             let mut again = States::open(dir.path(), &worker).expect("the folder is ours");
             let again = again.get(&run, "scaffold", true).expect("it was just written");
-            // By bits: elements may be no numbers.
+            // Compare the debug output, because elements may be NaN.
             assert_eq!(format!("{again:?}"), format!("{read:?}"));
             true
         }
@@ -107,7 +107,7 @@ fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().expect("a valid name")
 }
 
-/// MNIST's layout: the bytes are the images' file and, from the middle on, the labels'.
+/// Fuzzes MNIST's IDX format. The input is split into an images file and a labels file.
 pub(super) fn idx(data: &[u8]) -> bool {
     let mut input = Reader(data);
     let how = input.byte();
@@ -122,7 +122,7 @@ pub(super) fn idx(data: &[u8]) -> bool {
     load(&Source::Idx(Idx { path: dir.path().into(), ..Idx::default() }), 1)
 }
 
-/// CIFAR's binary rows.
+/// Fuzzes CIFAR's binary format.
 pub(super) fn cifar(data: &[u8]) -> bool {
     let Some((how, data)) = data.split_first() else { return false };
     let (files, classes): (&[&str], _) = match how & 3 {
@@ -153,7 +153,7 @@ pub(super) fn cifar(data: &[u8]) -> bool {
     )
 }
 
-/// A Parquet file of images.
+/// Fuzzes the Parquet image reader.
 pub(super) fn parquet(data: &[u8]) -> bool {
     let dir = memory_dir();
     for split in ["train", "test"] {
@@ -163,7 +163,7 @@ pub(super) fn parquet(data: &[u8]) -> bool {
     load(&Source::Parquet(Parquet { path, ..Parquet::default() }), 1)
 }
 
-/// A folder with one image twice.
+/// Fuzzes the image folder reader, using the input for every image.
 pub(super) fn images(data: &[u8]) -> bool {
     let dir = memory_dir();
     for file in ["train/a/1.png", "train/b/1.jpg", "test/a/1.png"] {
@@ -181,7 +181,7 @@ pub(super) fn images(data: &[u8]) -> bool {
     )
 }
 
-/// A table; the first byte says whether it has a header and a key column.
+/// Fuzzes the CSV reader. The first byte selects whether there is a header and a key column.
 pub(super) fn csv(data: &[u8]) -> bool {
     let Some((how, data)) = data.split_first() else { return false };
     let dir = memory_dir();
@@ -201,12 +201,12 @@ pub(super) fn csv(data: &[u8]) -> bool {
     load(&source, 1)
 }
 
-/// A table of any dialect: what is read has a schema by which it is read again.
+/// Fuzzes the table reader. An accepted table must yield a schema with which it can be read again.
 pub(super) fn table(data: &[u8]) -> bool {
     let dir = memory_dir();
     let path = dir.path().join("table.csv");
     put(&path, data);
-    // A table that has a column of this name is read with its dates.
+    // Select the `seen` column if there is one, to exercise date parsing.
     let has_dates = data.windows(4).any(|word| word == b"seen");
     let only = if has_dates { vec!["seen".to_owned()] } else { Vec::new() };
     let source =
@@ -220,7 +220,7 @@ pub(super) fn table(data: &[u8]) -> bool {
     true
 }
 
-/// A schema, or what a site tells of its data.
+/// Fuzzes the JSON formats of a schema and of a site's data description.
 pub(super) fn schema(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
     if let Ok(schema) = Schema::from_json(&text) {
@@ -231,7 +231,7 @@ pub(super) fn schema(data: &[u8]) -> bool {
     site.check().is_ok() && agree_on(vec![site]).is_ok()
 }
 
-/// A text; the first byte gives the length of a window and whether speakers divide it.
+/// Fuzzes the text reader. The first byte sets the window length and whether to partition by speaker.
 pub(super) fn text(data: &[u8]) -> bool {
     let Some((how, data)) = data.split_first() else { return false };
     let dir = memory_dir();
@@ -241,7 +241,7 @@ pub(super) fn text(data: &[u8]) -> bool {
     load(&Source::Text { path, key, encoding: None }, usize::from(how >> 1))
 }
 
-/// A file of LEAF's; the first byte gives the length of its texts.
+/// Fuzzes the LEAF reader. The first byte sets the sequence length.
 pub(super) fn leaf(data: &[u8]) -> bool {
     let Some((length, data)) = data.split_first() else { return false };
     let dir = memory_dir();
@@ -250,7 +250,7 @@ pub(super) fn leaf(data: &[u8]) -> bool {
     load(&Source::Leaf { path }, usize::from(*length))
 }
 
-/// A file that divides twelve examples among clients.
+/// Fuzzes the partition file reader, on a dataset of twelve examples.
 pub(super) fn division(data: &[u8]) -> bool {
     let dir = memory_dir();
     let path = dir.path().join("clients");
@@ -262,7 +262,7 @@ pub(super) fn division(data: &[u8]) -> bool {
     true
 }
 
-/// Valid files.
+/// Returns valid seed inputs for the decoder `kind`.
 pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
     match kind {
         "bundle" => bundles(),
@@ -299,7 +299,7 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
             let texts = of(&["\"abc\""; 12].join(", "), &["\"d\""; 12].join(", "));
             vec![of(&numbers, &["1"; 12].join(", ")).into_bytes(), texts.into_bytes()]
         }
-        // A reader of Parquet needs a writer's file: those of pyarrow, in each codec and encoding.
+        // Use Parquet files written by pyarrow, covering each codec and encoding.
         _ => {
             let file = "../crates/data/tests/fixtures/parquet/test-00000-of-00001.parquet";
             let fixture = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(file));
@@ -308,7 +308,7 @@ pub(super) fn samples(kind: &str) -> Vec<Vec<u8>> {
     }
 }
 
-/// Contents of the files in a folder of `samples/`, in the order of their names.
+/// Reads the files in a subfolder of `samples/`, sorted by name.
 fn files_in(folder: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/decoders/samples").join(folder);
     let entries = fs::read_dir(folder).expect("the folder is part of the sources");

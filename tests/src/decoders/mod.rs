@@ -1,8 +1,8 @@
-//! Everything that reads bytes which a peer, a file or a person may have damaged, as functions that take
-//! any bytes: the fuzz targets of `tests/fuzz/` and the properties of `tests/tests/all/decoders.rs` are these.
+//! Entry points that feed arbitrary bytes to every decoder of untrusted input. They are shared by the fuzz
+//! targets in `tests/fuzz/` and the property tests in `tests/tests/all/decoders.rs`.
 //!
-//! None may panic, and what is accepted must survive being written and read again. Where a checksum would
-//! turn all but valid inputs away, it is made right here, so that what stands behind it is reached.
+//! No decoder may panic, and accepted input must survive a round trip. Where a checksum would reject almost
+//! every input, the entry point corrects it so that the code behind it is exercised.
 
 mod files;
 mod packed;
@@ -11,10 +11,10 @@ mod wire;
 
 use std::fs;
 
-/// A decoder: takes any bytes, says whether it accepts them, panics if a promise is broken.
+/// A fuzz entry point. It returns whether the input was accepted, and panics if an invariant is violated.
 pub type Decoder = fn(&[u8]) -> bool;
 
-/// All of them, by the names of the fuzz targets.
+/// All entry points, keyed by fuzz target name.
 pub const DECODERS: &[(&str, Decoder)] = &[
     ("chunks", wire::chunks),
     ("messages", wire::messages),
@@ -41,16 +41,16 @@ pub const DECODERS: &[(&str, Decoder)] = &[
     ("division", files::division),
 ];
 
-/// The decoder of a name.
+/// Returns the named entry point.
 ///
 /// # Panics
-/// If there is none.
+/// Panics if the name is unknown.
 pub fn decoder(name: &str) -> Decoder {
     let found = DECODERS.iter().find(|(known, _)| *known == name);
     found.unwrap_or_else(|| panic!("no decoder `{name}`")).1
 }
 
-/// Valid inputs of a decoder, to start from.
+/// Returns valid seed inputs for the named decoder.
 pub fn samples(name: &str) -> Vec<Vec<u8>> {
     match name {
         "run_toml" | "run_json" | "assignment" => wire::samples(name),
@@ -62,16 +62,16 @@ pub fn samples(name: &str) -> Vec<Vec<u8>> {
         "messages" => wire::an_upload(),
         "compressed" => packed::samples(),
         "names" => vec![b"worker-1".to_vec()],
-        // Rule, no liberties, round, examples, steps; zeros follow.
+        // Algorithm index, no corruption flags, round, examples and steps. The remaining fields read as zero.
         "header" => vec![[&[0; 10][..], &[5, 1, 0, 0, 0]].concat()],
         _ => wire::a_transfer(),
     }
 }
 
-/// Writes the samples of every decoder into `folder/NAME/`, where a fuzzer looks for them.
+/// Writes the seed inputs of every decoder to `folder/NAME/`, where the fuzzer expects its corpus.
 ///
 /// # Errors
-/// As the operating system says.
+/// Returns any I/O error.
 pub fn write_samples(folder: &std::path::Path) -> std::io::Result<()> {
     for (name, _) in DECODERS {
         let folder = folder.join(name);
@@ -83,7 +83,7 @@ pub fn write_samples(folder: &std::path::Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Takes values off the front of bytes; zeros once they are used up.
+/// Reads values from the front of a byte slice, and yields zeros once it is exhausted.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {

@@ -1,4 +1,4 @@
-//! The payload of a compressed upload.
+//! Fuzz target for the payload of a compressed upload.
 
 use super::Reader;
 use algorithms::{
@@ -6,7 +6,7 @@ use algorithms::{
     personal::Own,
 };
 
-/// Two matrices and a vector, of 44 scalars; one scalar besides.
+/// Two matrices and a vector, 44 elements in total. The upload has one further scalar.
 const TENSORS: [&[usize]; 3] = [&[4, 2, 3], &[4, 4], &[4]];
 const LENGTH: usize = 44;
 
@@ -26,7 +26,7 @@ fn compressors() -> [Compressor; 11] {
     ]
 }
 
-/// With the second matrix as a worker's own, or all of it shared.
+/// Builds the upload encoding. If `personal` is set, the second matrix stays on the worker.
 fn packing(compressor: Compressor, personal: bool) -> Packing {
     let tensors = TENSORS.map(<[usize]>::to_vec);
     let shapes = vec![("delta", LENGTH), ("steps", 1)];
@@ -42,8 +42,8 @@ fn words(bytes: &[u8]) -> Vec<f32> {
     bytes.as_chunks::<4>().0.iter().map(|word| f32::from_bits(u32::from_le_bytes(*word))).collect()
 }
 
-/// Any words, read by any compressor: accepted are as many as announced, and they give as many scalars as
-/// the upload has.
+/// Decompresses arbitrary bytes with any compressor. Accepted input must have the announced length and decode
+/// to the upload's length.
 pub(super) fn compressed(data: &[u8]) -> bool {
     let mut input = Reader(data);
     let all = compressors();
@@ -56,7 +56,7 @@ pub(super) fn compressed(data: &[u8]) -> bool {
     true
 }
 
-/// An upload, as each compressor packs it.
+/// Returns one valid upload per compressor, with and without a personalised tensor.
 pub(super) fn samples() -> Vec<Vec<u8>> {
     let delta: Vec<f32> = (0..LENGTH).map(|at| (at as f32 * 0.37).sin()).collect();
     let all = compressors();

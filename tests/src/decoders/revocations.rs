@@ -1,5 +1,5 @@
-//! Decoder of the list of revoked certificates that peers pass on. Its lines are read only behind a right signature, so
-//! the authority's key is at hand here and signs whatever the input says.
+//! Fuzz target for revocation lists. A list is parsed only if its signature is valid, so the target signs
+//! each input with the authority's key.
 
 use crate::memory_dir;
 use identity::{Authority, Revocations, Role, Validity};
@@ -27,7 +27,7 @@ static SIGNER: LazyLock<Box<dyn Signer>> = LazyLock::new(|| {
     key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]).expect("the curve is P-256")
 });
 
-/// A list of revoked certificates; the signature is made right unless the first byte is odd.
+/// Fuzzes the list parser. The signature is corrected unless the first byte is odd.
 pub(super) fn list(data: &[u8]) -> bool {
     let Some((first, content)) = data.split_first() else { return false };
     let mut text = String::from_utf8_lossy(content).into_owned();
@@ -47,7 +47,7 @@ fn signed(body: &str) -> String {
     text
 }
 
-/// Two holders on a list.
+/// Returns a valid list that revokes two peers.
 pub(super) fn sample() -> Vec<u8> {
     let revoke = |list: &Revocations, name| AUTHORITY.revoke(list, Role::Peer, name, 2_000);
     let list = revoke(&Revocations::default(), "p1").and_then(|list| revoke(&list, "p2"));

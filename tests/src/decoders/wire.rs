@@ -1,4 +1,4 @@
-//! Decoders of what arrives over the network or from an operator.
+//! Fuzz targets for input from the network or from an operator.
 
 use super::Reader;
 use algorithms::rules::RULES;
@@ -21,10 +21,10 @@ use tonic::Status;
 use worker::message::Command;
 
 const SPEC: &str = "name='fuzz'\nrounds=3\n[model]\nkind='flat'\nparameters=40\n[data]\nname='digits'\n";
-/// Scalars of the vectors here.
+/// Number of elements in the test vectors.
 const LENGTH: usize = 40;
 
-/// A transfer of chunks with any offsets, sizes and checksums (mostly right ones), then its end.
+/// Fuzzes chunk reassembly with arbitrary offsets, sizes and checksums, most of them valid.
 pub(super) fn chunks(data: &[u8]) -> bool {
     let mut input = Reader(data);
     let announced = Digest(input.array());
@@ -56,7 +56,7 @@ pub(super) fn chunks(data: &[u8]) -> bool {
     true
 }
 
-/// An upload as HTTP/2 brings it, cut into frames of any one size.
+/// Fuzzes the gRPC decoder with an upload split into HTTP/2 frames of an arbitrary size.
 pub(super) fn messages(data: &[u8]) -> bool {
     let mut input = Reader(data);
     let size = 1 + usize::from(input.byte());
@@ -82,7 +82,7 @@ fn read_upload(bytes: &[u8], size: usize) -> Option<Vec<v1::UploadRequest>> {
     }
 }
 
-/// An upload of a header and two chunks.
+/// Returns a valid upload with a header and two chunks.
 pub(super) fn an_upload() -> Vec<Vec<u8>> {
     use v1::upload_request::Body::{Chunk, Header};
     let header = v1::UploadHeader { run: "fuzz-1".into(), worker: "w".into(), ..v1::UploadHeader::default() };
@@ -95,7 +95,7 @@ pub(super) fn an_upload() -> Vec<Vec<u8>> {
     vec![[19].into_iter().chain(whole).collect()]
 }
 
-/// An upload's header and payload, as far as they can be wrong, through everything that is checked.
+/// Fuzzes update validation with a malformed header and payload, and aggregates any update that passes.
 pub(super) fn header(data: &[u8]) -> bool {
     let mut input = Reader(data);
     let rule = &RULES[usize::from(input.byte()) % RULES.len()];
@@ -153,7 +153,7 @@ pub(super) fn header(data: &[u8]) -> bool {
     true
 }
 
-/// An assignment and an evaluation, as a worker reads them.
+/// Fuzzes the worker's parsing of assignments and evaluation requests.
 pub(super) fn assignment(data: &[u8]) -> bool {
     let mut input = Reader(data);
     let how = input.byte();
@@ -171,7 +171,7 @@ pub(super) fn assignment(data: &[u8]) -> bool {
     let body = if how & 2 == 0 {
         let committed = Some(round);
         let remaining_ms = round;
-        // Any number at all, where a run may promise nothing.
+        // Use an arbitrary norm, even if the run is not private.
         let clip_norm = (how & 4 == 4).then_some(f64::from(lr));
         let begins_anew = how & 8 == 8;
         let together = Vec::new();
@@ -200,7 +200,8 @@ pub(super) fn assignment(data: &[u8]) -> bool {
     )
 }
 
-/// Whether a file that is read can be written and read again, and another is refused with a reason.
+/// Checks that a parsed run file survives a JSON round trip, or that its error has a message. Returns whether
+/// it parsed.
 fn same(read: Result<RunSpec, SpecError>) -> bool {
     match read {
         Ok(spec) => {
@@ -216,17 +217,17 @@ fn same(read: Result<RunSpec, SpecError>) -> bool {
     }
 }
 
-/// A run file as people write it.
+/// Fuzzes the TOML form of a run file.
 pub(super) fn run_toml(data: &[u8]) -> bool {
     std::str::from_utf8(data).is_ok_and(|text| same(RunSpec::from_toml(text)))
 }
 
-/// A run file as it travels and is stored.
+/// Fuzzes the JSON form of a run file, which is sent to workers and stored.
 pub(super) fn run_json(data: &[u8]) -> bool {
     std::str::from_utf8(data).is_ok_and(|text| same(RunSpec::from_json(text)))
 }
 
-/// Names of workers and runs, and digests.
+/// Fuzzes the parsing of worker names, run ids and digests.
 pub(super) fn names(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
     let named = text.parse::<WorkerName>();
@@ -246,7 +247,7 @@ pub(super) fn names(data: &[u8]) -> bool {
     named.is_ok()
 }
 
-/// A join token.
+/// Fuzzes the join token parser.
 pub(super) fn token(data: &[u8]) -> bool {
     let Ok(token) = String::from_utf8_lossy(data).parse::<identity::Token>() else { return false };
     let again: identity::Token = token.text().parse().expect("its own text");
@@ -257,7 +258,7 @@ pub(super) fn token(data: &[u8]) -> bool {
     true
 }
 
-/// A line of the event log, of the metrics or of the audit log.
+/// Fuzzes the records of the event log, the metrics file and the audit log.
 pub(super) fn event(data: &[u8]) -> bool {
     let event = serde_json::from_slice::<RunEvent>(data);
     if let Ok(event) = &event {
@@ -270,7 +271,7 @@ pub(super) fn event(data: &[u8]) -> bool {
     event.is_ok()
 }
 
-/// Run files, as text and as JSON.
+/// Returns valid run files in the format of the named target.
 pub(super) fn samples(name: &str) -> Vec<Vec<u8>> {
     let full = "name='all'\nrounds=20\nseed=7\n[model]\nkind='mlp'\nhidden=[32,16]\n[data]\nname='mnist'\n\
          partition={kind='dirichlet',alpha=0.3}\n[algorithm]\nkind='scaffold'\n[local]\nepochs=1\nbatch=50\n\
@@ -282,13 +283,13 @@ pub(super) fn samples(name: &str) -> Vec<Vec<u8>> {
         .map(|(text, spec)| match name {
             "run_toml" => text.as_bytes().to_vec(),
             "run_json" => spec.to_json().into_bytes(),
-            // Nothing strange, then the specification: how, run, round, lr.
+            // Zeros for the flags, run, round and learning rate, followed by the specification.
             _ => [vec![0; 14], spec.to_json().into_bytes()].concat(),
         })
         .collect()
 }
 
-/// Lines of the event log.
+/// Returns valid event log records.
 pub(super) fn events() -> Vec<Vec<u8>> {
     let digest = Digest::of(b"a");
     let events = [
@@ -307,7 +308,7 @@ pub(super) fn events() -> Vec<Vec<u8>> {
     events.iter().map(|event| serde_json::to_vec(event).expect("an event is text")).collect()
 }
 
-/// A vector in two chunks, as [`chunks`] takes it.
+/// Returns a valid two-chunk transfer in the input format of [`chunks`].
 pub(super) fn a_transfer() -> Vec<Vec<u8>> {
     let payload = [7; LENGTH * 4];
     let (head, tail) = payload.split_at(100);

@@ -1,9 +1,10 @@
-//! The randomness of network and faults: one stream per purpose, all from the schedule's seed.
+//! Deterministic random numbers for the network and faults. Each purpose has its own stream, derived from the
+//! schedule's seed.
 
 use crate::schedules::Millis;
 use algorithms::seed;
 
-/// A stream of draws.
+/// A seeded stream of random numbers.
 #[derive(Debug)]
 pub(crate) struct Dice {
     key: u64,
@@ -26,7 +27,7 @@ impl Dice {
         low + (self.unit() * high.saturating_sub(low) as f64) as Millis
     }
 
-    /// Time until the next event of a Poisson process; `None` if it never comes.
+    /// Samples the time until the next event of a Poisson process. Returns `None` if the rate is zero.
     pub(crate) fn wait(&mut self, per_minute: f64) -> Option<Millis> {
         (per_minute > 0.0).then(|| (-(1.0 - self.unit()).ln() / per_minute * 60_000.0) as Millis + 1)
     }

@@ -1,49 +1,50 @@
-//! Faults, as data: the network, the processes, their disks, and workers that mean harm.
+//! Describes the faults of a simulated run: network, process and disk failures, and Byzantine workers.
 
 use crate::schedules::{Millis, ScheduleError};
 
-/// Faults of a run, until they stop. Probabilities are per message, rates per minute; those of
-/// workers are per worker.
+/// The faults injected into a run. Probabilities are per message and rates are per minute. Worker rates apply
+/// to each worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Faults {
-    /// Largest delay of a message, in milliseconds (also after the faults stopped).
+    /// Maximum message delay in milliseconds. It also applies after the other faults stop.
     pub delay_ms: Millis,
-    /// A message is lost. One of a session takes its connection with it, as TCP would, unless `silent`.
+    /// Probability of losing a message. Losing a session message breaks the connection, as in TCP, unless
+    /// `silent` is set.
     pub drop: f64,
-    /// A message arrives twice.
+    /// Probability that a message arrives twice.
     pub duplicate: f64,
-    /// A message of a session may overtake those before it: no transport of ours does that.
+    /// Probability that a session message overtakes earlier ones. The real transport never does this.
     pub reorder: f64,
-    /// A lost message of a session goes unnoticed: harsher than any real transport.
+    /// Whether lost session messages go unnoticed, which is harsher than any real transport.
     pub silent: bool,
-    /// A worker's connection breaks; often one side does not hear of it.
+    /// Rate of broken connections. Often only one side notices.
     pub cuts: f64,
-    /// Some workers and the coordinator cannot reach each other, in one direction or both.
+    /// Rate of network partitions between some workers and the coordinator, in one or both directions.
     pub partitions: f64,
-    /// A worker dies, and comes back with its disk.
+    /// Rate of worker crashes. The worker restarts with its disk intact.
     pub worker_crashes: f64,
-    /// The coordinator dies, often in the midst of what it was doing, and comes back with its disk.
+    /// Rate of coordinator crashes, often in the middle of an operation. It restarts with its disk intact.
     pub coordinator_crashes: f64,
-    /// An operator pauses the run, and resumes it a little later.
+    /// Rate at which an operator pauses the run and resumes it shortly afterwards.
     pub pauses: f64,
-    /// A worker's next training takes up to two deadlines, with reports of its progress.
+    /// Rate of slow training jobs, which take up to two deadlines and report progress.
     pub slow: f64,
-    /// A worker's next training hangs: no progress, no end, but heartbeats.
+    /// Rate of training jobs that hang while the worker keeps sending heartbeats.
     pub stuck: f64,
-    /// A worker's disk takes no writes for a while.
+    /// Rate at which a worker's disk temporarily rejects writes.
     pub full_disks: f64,
-    /// A worker dies, and comes back without its disk.
+    /// Rate of worker crashes that also lose the disk.
     pub disk_losses: f64,
-    /// The coordinator's store takes no writes for a while.
+    /// Rate at which the coordinator's store temporarily rejects writes.
     pub store_failures: f64,
-    /// A sync of the coordinator's store fails once: what was written since the last good one is not on the disk,
-    /// though it can be read until the machine loses power.
+    /// Rate of failed syncs in the coordinator's store. Data written since the last successful sync stays
+    /// readable, but is lost on a power failure.
     pub sync_failures: f64,
-    /// The coordinator's store is put back from an older copy, once in a run.
+    /// Rate at which the coordinator's store is restored from a backup, at most once per run.
     pub restores: f64,
-    /// Longest time for which a process is dead, or a partition or a bad disk lasts, in milliseconds.
+    /// Maximum duration of a crash, partition or disk failure, in milliseconds.
     pub down_ms: Millis,
-    /// End of all faults, in milliseconds; the run must then heal.
+    /// Time in milliseconds at which all faults stop. The run must then recover.
     pub until: Millis,
 }
 
@@ -85,7 +86,7 @@ impl Faults {
         ..Self::CALM
     };
 
-    /// Refuses what is no probability and no sensible rate.
+    /// Validates the probabilities and rates.
     pub(crate) fn check(&self) -> Result<(), ScheduleError> {
         let fault =
             |key, value: f64, expected| ScheduleError::Fault { key, value: value.to_string(), expected };
@@ -123,7 +124,7 @@ impl Faults {
     }
 }
 
-/// Behaviour of a byzantine worker, for ever. Its session is a proper one: it gets in.
+/// The permanent misbehaviour of a Byzantine worker. Its session is valid, so it is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Vice {
     /// Uploads NaN.
@@ -132,17 +133,17 @@ pub enum Vice {
     Infinite,
     /// Uploads a norm of 1e30.
     Huge,
-    /// Uploads vectors of another length.
+    /// Uploads vectors of the wrong length.
     Shape,
-    /// Claims more examples than anybody has.
+    /// Claims an impossibly large number of examples.
     Examples,
-    /// Claims another learning rate than the one of the round.
+    /// Claims a learning rate that differs from the round's.
     LearningRate,
-    /// Announces another digest than that of its payload.
+    /// Announces a digest that does not match its payload.
     Digest,
     /// Uploads for the next round, then for the one before.
     Rounds,
-    /// Uploads what it uploaded in earlier rounds again.
+    /// Replays its uploads from earlier rounds.
     Replay,
     /// Offers each upload twenty times at once.
     Flood,
@@ -155,7 +156,7 @@ pub enum Vice {
 }
 
 impl Vice {
-    /// Every one.
+    /// All behaviours.
     pub const ALL: [Self; 13] = [
         Self::NotANumber,
         Self::Infinite,
@@ -172,7 +173,7 @@ impl Vice {
         Self::Evaluation,
     ];
 
-    /// Whether no update of such a worker may ever count.
+    /// Returns whether every update from such a worker must be rejected.
     pub fn is_rejected(self) -> bool {
         matches!(
             self,

@@ -1,20 +1,19 @@
-//! Fault schedules: a whole federation in one process, on a virtual clock and a hostile virtual network. What does
-//! the protocol do when messages are lost, processes die, disks fail and workers lie, and is the model still right
-//! afterwards?
+//! Deterministic fault simulation of a whole federation, on a virtual clock and network. It tests that the
+//! model stays correct when messages are lost, processes crash, disks fail and workers misbehave.
 //!
-//! The decisions are the real ones: the coordinator's [`coordinator::machine::Machine`], its vetting
-//! ([`coordinator::vet`]) and its closing of a round ([`coordinator::closing`]), the worker's
-//! [`worker::session::Session`] with its backoff, heartbeats and scheduler, the worker's client state
-//! ([`worker::client_state::Durable`]) and the rules of [`algorithms`]. Sockets, disks and threads are replaced by one
-//! queue of events in order of (time, sequence), and training by a few steps on a quadratic, so that hundreds of runs
-//! under faults take seconds. Equal schedules give equal bytes.
+//! All decisions are made by production code: the coordinator's [`coordinator::machine::Machine`], its update
+//! validation ([`coordinator::vet`]) and round closing ([`coordinator::closing`]), the worker's
+//! [`worker::session::Session`] with its backoff, heartbeats and scheduler, the client state
+//! ([`worker::client_state::Durable`]) and the [`algorithms`]. One event queue, ordered by time and sequence,
+//! replaces sockets, disks and threads. A few steps on a quadratic replace training, so hundreds of runs take
+//! seconds. The same schedule always gives the same result.
 //!
-//! Not simulated: chunks of a transfer (an upload arrives whole or not at all), the collection of old vectors of a
-//! run with rounds, and damaged bytes on a disk.
+//! Chunked transfers (an upload arrives whole or not at all), garbage collection of vectors in synchronous
+//! runs, and disk corruption are not simulated.
 //!
-//! Reading order: [`Schedule`] and [`PROFILES`] (what goes wrong), `federation` (the loop and its parts),
-//! [`invariants`] (what must hold), [`TRAPS`] (proof that each can fail), [`lying`] (secure rounds, whose coordinator is the
-//! one that lies).
+//! Start with [`Schedule`] and [`PROFILES`] (the faults). Then read `federation` (the event loop),
+//! [`invariants`], [`TRAPS`] (planted defects that show each invariant can fail) and [`lying`] (secure
+//! aggregation with a malicious coordinator).
 
 mod dice;
 mod faults;
@@ -40,13 +39,13 @@ pub use schedule::{Schedule, ScheduleError};
 /// Milliseconds of virtual time.
 pub type Millis = u64;
 
-/// Names of the rules whose workers keep state between rounds, and that can do without some of the workers.
+/// Returns the names of the algorithms that have client state and allow partial participation.
 pub fn stateful() -> Vec<&'static str> {
     rules_with(|algorithm| algorithm.has_client_state())
 }
 
-/// Names of the [`stateful`] rules whose server holds the mean of what workers keep: there a state that is lost,
-/// doubled or out of date shows as such, in the balance of both.
+/// Returns the [`stateful`] algorithms whose server holds the mean of the client states. For these, a lost,
+/// duplicated or stale state shows up as a mismatch between the two.
 pub fn mirroring() -> Vec<&'static str> {
     rules_with(|algorithm| algorithm.has_client_state() && !algorithm.mirrored().is_empty())
 }

@@ -1,108 +1,108 @@
-//! Deliberate defects of the drivers, each with the invariant that must find it: an invariant that no
-//! defect violates would be idle.
+//! Planted defects in the simulated drivers, each paired with the invariants that must detect it. This shows
+//! that no invariant is vacuous.
 
 use crate::schedules::{Profile, Schedule, run};
 
-/// A deliberate defect, placed in the seam between a real machine and its surroundings.
+/// A planted defect in the code between a real state machine and its environment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mutation {
-    /// None.
+    /// No defect.
     #[default]
     None,
     /// A worker keeps its new client state as soon as its upload was accepted.
     CommitEarly,
-    /// A worker uploads before it has written what it uploads.
+    /// A worker sends an upload before persisting it.
     UploadBeforeSave,
-    /// A worker uploads although its disk did not take the pending state.
+    /// A worker uploads although writing its pending state failed.
     UploadUnsaved,
     /// A worker whose state is lost trains on from zero.
     TrainOnLostState,
-    /// A worker takes the closing of any round for the one of its pending update.
+    /// A worker resolves its pending update when any round closes.
     SettleAnyRound,
-    /// A worker offers an upload once only.
+    /// A worker never retries an upload.
     ForgetRetry,
-    /// The coordinator folds a duplicate.
+    /// The coordinator accumulates a duplicate.
     CountTwice,
-    /// The coordinator folds an update that failed vetting.
+    /// The coordinator accumulates an update that failed validation.
     CountRejected,
-    /// The coordinator does not vet values.
+    /// The coordinator does not validate updates.
     SkipVetting,
     /// The coordinator sums in floating point, in order of arrival.
     ArrivalOrder,
-    /// The coordinator keeps what was folded when a round is given up.
+    /// The coordinator keeps the accumulated updates of an abandoned round.
     KeepUploads,
-    /// The coordinator tells workers of a commit before the disk has it.
+    /// The coordinator announces a commit before it is durable.
     ConfirmBeforeDisk,
-    /// The coordinator asks workers before the disk has the opening.
+    /// The coordinator sends assignments before the round's opening is durable.
     AssignBeforeDisk,
-    /// The coordinator writes the record before a commit over the one after it.
+    /// The coordinator overwrites a committed record with the previous one.
     StaleRecord,
-    /// The coordinator answers a repeated upload with silence.
+    /// The coordinator does not respond to a repeated upload.
     SilentDuplicate,
-    /// The coordinator does not count newcomers.
+    /// The coordinator leaves new workers out of the population size.
     ForgetNewcomers,
-    /// The coordinator closes a round without saying whom it counted.
+    /// The coordinator closes a round without recording its participants.
     ForgetCounted,
-    /// The coordinator closes a round under the names of the vectors before it.
+    /// The coordinator commits a round with the previous round's vector digests.
     NameOldVectors,
-    /// The coordinator never calls back at a deadline.
+    /// The coordinator ignores deadline timers.
     IgnoreDeadline,
-    /// The coordinator calls back at half of each deadline.
+    /// The coordinator fires deadline timers after half the time.
     EarlyDeadline,
     /// The coordinator forgets quarantines when it restarts.
     ForgetQuarantine,
     /// The coordinator counts any rejection as a fault of the worker.
     BlameEverybody,
-    /// The coordinator drops the events that its disk did not take.
+    /// The coordinator drops events when writing them fails.
     LoseEvents,
-    /// The coordinator does not hear reports of progress.
+    /// The coordinator ignores progress reports.
     DeafToProgress,
-    /// The coordinator releases a model before the ledger has it.
+    /// The coordinator releases a model before charging the ledger.
     ReleaseBeforeLedger,
-    /// The coordinator of a run without rounds does not write its buffer down.
+    /// An asynchronous coordinator does not persist its buffer.
     LoseBuffer,
-    /// The coordinator of a run without rounds keeps a buffer that was committed.
+    /// An asynchronous coordinator keeps a buffer after committing it.
     BufferTwice,
-    /// The coordinator of a run without rounds counts old updates like fresh ones.
+    /// An asynchronous coordinator ignores staleness when weighting updates.
     FreshWeight,
-    /// The coordinator of a run without rounds forgets the models that somebody still trains on.
+    /// An asynchronous coordinator deletes model versions that are still in use.
     DropVersions,
     /// The coordinator draws new noise when it tries a round again.
     FreshNoise,
     /// The coordinator gives every sum of a round the same noise.
     NoiseOfTheRound,
-    /// The coordinator draws new noise on the count of those within the norm when it tries a round again.
+    /// The coordinator samples new noise for the adaptive clipping count when it retries a round.
     FreshCount,
     /// The coordinator draws new noise on the metrics of a round when it tries it again.
     FreshMetrics,
-    /// The coordinator writes the norm that follows from a round before the ledger has the round.
+    /// The coordinator stores the new clipping norm before charging the round to the ledger.
     NormBeforeLedger,
-    /// The coordinator begins correlated noise anew when it restarts.
+    /// The coordinator restarts the correlated noise sequence after a crash.
     StreamFromStart,
     /// The coordinator forgets how often workers took part when it restarts.
     ForgetParticipations,
     /// The coordinator releases sums of too few noise shares.
     FewShares,
-    /// The coordinator goes on with its store after a failed sync and does not write it anew.
+    /// The coordinator does not rewrite its store after a failed sync.
     TrustFailedSync,
-    /// The coordinator does not pay for releases that a restored ledger lacks.
+    /// The coordinator does not charge for releases that a restored ledger lacks.
     RefundRestored,
-    /// A worker offers an upload that its ledger has not paid for.
+    /// A worker sends an upload without charging its ledger.
     OfferUnpaid,
-    /// A worker trains anew whenever it is asked, and pays for a round once, whatever it uploads in it.
+    /// A worker retrains on every assignment, but charges its ledger only once per round.
     PayByRound,
-    /// A worker writes behind half a line of its ledger.
+    /// A worker appends to its ledger after a partially written entry.
     KeepHalfALine,
 }
 
-/// A mutation, with the invariant that finds it.
+/// A planted defect and the invariants that detect it.
 #[derive(Debug, Clone, Copy)]
 pub struct Trap {
     /// The defect.
     pub mutation: Mutation,
     /// Description of the defect.
     pub about: &'static str,
-    /// Profile under which it shows.
+    /// The fault profile that exposes it.
     pub profile: &'static str,
     /// Invariants that may find it first.
     pub caught_by: &'static [&'static str],
@@ -190,10 +190,11 @@ pub const TRAPS: &[Trap] = &[
     trap(Mutation::DeafToProgress, "slow taken for stuck", "slow", &["stragglers"]),
 ];
 
-/// Seeds that are tried until a defect shows.
+/// Maximum number of seeds to try for a defect.
 const TRIES: u64 = 120;
 
-/// Plants the defect in runs of an algorithm: the first seed at which an invariant finds it, and which.
+/// Runs `algorithm` with the defect planted. Returns the first seed that violates an invariant, and that
+/// invariant's name.
 pub fn spring(trap: &Trap, algorithm: &str) -> Option<(u64, &'static str)> {
     let profile = Profile::named(trap.profile)?;
     (0..TRIES).find_map(|seed| {

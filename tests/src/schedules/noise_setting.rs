@@ -1,31 +1,31 @@
-//! How a simulated run is private: every mechanism that a run file can ask for, with the cohort that it needs.
+//! The differential privacy settings of simulated runs, covering every mechanism that a run file can select.
 
 use serde_json::{Value, json};
 
-/// A mechanism, with what else it is released with.
+/// A privacy mechanism and its options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoiseSetting {
-    /// Rounded Gaussian noise on the sum of a cohort that is drawn in secret.
+    /// Central rounded Gaussian noise, with a secretly sampled cohort.
     Central,
-    /// Discrete Gaussian noise on it.
+    /// Central discrete Gaussian noise, with a secretly sampled cohort.
     Discrete,
-    /// The first, with a norm that follows a quantile, and with metrics of each round: both paid for, too.
+    /// Like `Central`, with adaptive clipping and noisy metrics, which are also charged to the budget.
     Adaptive,
-    /// DP-FTRL by a tree.
+    /// DP-FTRL with tree aggregation.
     Tree,
-    /// DP-FTRL by the square root.
+    /// DP-FTRL with the square-root factorisation.
     SquareRoot,
-    /// DP-FTRL by a banded matrix.
+    /// DP-FTRL with a banded matrix.
     Banded,
-    /// DP-FTRL by buffers.
+    /// DP-FTRL with a buffered linear Toeplitz matrix.
     Buffered,
-    /// Discrete Gaussian noise that the workers add together.
+    /// Distributed discrete Gaussian noise.
     GaussianShares,
-    /// Skellam noise that the workers add together.
+    /// Distributed Skellam noise.
     SkellamShares,
     /// Each worker adds noise to its own upload.
     Local,
-    /// Each worker adds noise to its own steps.
+    /// Each worker runs DP-SGD.
     Steps,
 }
 
@@ -39,7 +39,7 @@ impl NoiseSetting {
     /// Each worker adds noise by itself.
     pub const LOCAL: &[Self] = &[Self::Local, Self::Steps];
 
-    /// Whether a worker's rounds are capped.
+    /// Returns whether the mechanism limits how often a worker participates.
     pub fn is_capped(self) -> bool {
         Self::CORRELATED.contains(&self)
     }
@@ -91,7 +91,7 @@ impl NoiseSetting {
     }
 }
 
-/// `section` with the keys of `more`.
+/// Merges the keys of `more` into `section`.
 fn with(mut section: Value, more: &Value) -> Value {
     for (key, value) in more.as_object().into_iter().flatten() {
         section[key] = value.clone();

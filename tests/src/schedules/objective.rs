@@ -1,4 +1,4 @@
-//! Toy data: each client pulls the model towards its own point, with its own strength.
+//! A toy objective: each client minimises a quadratic with its own optimum and curvature.
 
 use algorithms::{
     LocalRun, Vector,
@@ -17,7 +17,7 @@ pub(crate) struct Quadratic {
 }
 
 impl Quadratic {
-    /// Draws the data of a client: a function of seed and name.
+    /// Generates a client's objective deterministically from the seed and its name.
     pub(crate) fn new(seed: u64, name: &str, dimension: usize) -> Self {
         let key = seed::derive(seed, "objective", &[seed::word(name)]);
         let draw = |purpose, k| seed::unit(seed::derive(key, purpose, &[k]));
@@ -29,7 +29,7 @@ impl Quadratic {
         }
     }
 
-    /// A local run. `noise` moves the optimum: real training never repeats itself bit for bit.
+    /// Runs local training. `noise` shifts the optimum, because real training is not bit-reproducible.
     pub(crate) fn train(
         &self,
         model: &Vector,

@@ -1,14 +1,14 @@
-//! Kinds of schedules by name: which faults a run is under. A profile, an algorithm and a seed name a
-//! run, so that a failure can be replayed by one line.
+//! Named fault profiles. A profile, an algorithm and a seed identify a run, so one command can replay any
+//! failure.
 
 use crate::schedules::{Faults, Millis, NoiseSetting, Schedule, Vice};
 use algorithms::{seed, staleness::Staleness};
 use proto::spec::AsyncSpec;
 
-/// A kind of schedule.
+/// A named family of fault schedules.
 #[derive(Debug, Clone, Copy)]
 pub struct Profile {
-    /// Name by which it is asked for.
+    /// Name used to select the profile.
     pub name: &'static str,
     /// Description of the faults.
     pub about: &'static str,
@@ -76,7 +76,7 @@ pub const PROFILES: &[Profile] = &[
     },
     Profile {
         name: "byzantine",
-        about: "three of nine workers mean harm, under light faults",
+        about: "three of nine workers are Byzantine, under light faults",
         make: byzantine,
     },
     Profile {
@@ -116,18 +116,18 @@ pub const PROFILES: &[Profile] = &[
         about: "noise that workers add together, workers and coordinator that crash all the time",
         make: |_, seed| {
             let base = Schedule { cohort: None, min_updates: 3, ..hurried(NoiseSetting::SHARED, seed) };
-            // Every other pair with deadlines at which few have arrived.
+            // Every other pair of seeds uses deadlines so short that few shares arrive.
             if seed / 2 % 2 == 0 { base } else { Schedule { deadline_s: 3, rejoin_s: 2, ..base } }
         },
     },
     Profile {
         name: "ledgers",
-        about: "noise of each worker by itself, which pays from its own ledger, under the same",
+        about: "local noise charged to each worker's ledger, with the same crashes",
         make: |_, seed| hurried(NoiseSetting::LOCAL, seed),
     },
     Profile {
         name: "buffered",
-        about: "no rounds: buffers, mixes and old models under everything else",
+        about: "asynchronous training (FedBuff, FedAsync) under varied faults",
         make: buffered,
     },
     Profile { name: "full", about: "everybody takes part in every round, whatever fails", make: full },
@@ -156,22 +156,23 @@ fn with(algorithm: &str, seed: u64, faults: Faults) -> Schedule {
     Schedule { faults, ..Schedule::hostile(algorithm, seed) }
 }
 
-/// One of these mechanisms, under a coordinator that crashes all the time.
+/// Returns a schedule with one of these mechanisms and frequent coordinator crashes.
 fn private(settings: &[NoiseSetting], seed: u64) -> Schedule {
     let faults = Faults { coordinator_crashes: 6.0, store_failures: 1.5, ..HOSTILE };
     let setting = settings[seed as usize % settings.len()];
     Schedule { private: Some(setting), evaluate_every: 0, ..with("fedavg", seed, faults) }
 }
 
-/// A run whose noise belongs to a sum: one whose noise belongs to a round cannot go on from a copy.
+/// Returns a schedule with restores. It uses independent noise, because a run with correlated noise cannot
+/// resume from a backup.
 fn restored(_: &str, seed: u64) -> Schedule {
     let base = Schedule { cohort: None, min_updates: 1, ..private(NoiseSetting::CENTRAL, seed) };
-    // Workers that know of what is missing greet in any order; a crash on top may hide a part of it.
+    // Disable crashes. Workers report missing rounds in any order, and a crash could hide some of them.
     let faults = Faults { coordinator_crashes: 0.0, restores: 4.0, ..base.faults };
     Schedule { faults, ..base }
 }
 
-/// A worker that is in two rounds is not in the one between.
+/// Returns a DP-FTRL schedule, in which a worker never takes part in consecutive rounds.
 fn correlated(_: &str, seed: u64) -> Schedule {
     let base = Schedule {
         cohort: Some(2),
@@ -180,24 +181,24 @@ fn correlated(_: &str, seed: u64) -> Schedule {
         workers: 12,
         ..private(NoiseSetting::CORRELATED, seed)
     };
-    // A tree is paid for one round of a worker.
+    // The tree setting allows only one round per worker.
     if base.private == Some(NoiseSetting::Tree) { Schedule { rounds: 4, ..base } } else { base }
 }
 
-/// Workers that crash as often, and whose disks are full at times.
+/// Returns a private schedule that adds frequent worker crashes and occasional full disks.
 fn hurried(settings: &[NoiseSetting], seed: u64) -> Schedule {
     let base = private(settings, seed);
     let faults = Faults { worker_crashes: 4.0, full_disks: 0.5, ..base.faults };
     Schedule { faults, ..base }
 }
 
-/// Three vices, drawn from the seed.
+/// Returns a schedule with three Byzantine workers, whose behaviours depend on the seed.
 fn byzantine(algorithm: &str, seed: u64) -> Schedule {
     let draw = |n| Vice::ALL[(seed::derive(seed, "vice", &[n]) % Vice::ALL.len() as u64) as usize];
     Schedule { workers: 9, byzantine: (0..3).map(draw).collect(), ..with(algorithm, seed, LIGHT) }
 }
 
-/// FedBuff and FedAsync in turns, under faults that go in turns, too.
+/// Returns an asynchronous schedule. The seed cycles through FedBuff, FedAsync and several sets of faults.
 fn buffered(_: &str, seed: u64) -> Schedule {
     let staleness = Staleness::default();
     let max_staleness = if seed.is_multiple_of(5) { 2 } else { 20 };
@@ -233,8 +234,8 @@ fn buffered(_: &str, seed: u64) -> Schedule {
     }
 }
 
-/// Schedule in which all workers come back in time, and training does not depend on when it happens: the
-/// model must be that of a run without faults.
+/// Returns a schedule in which every worker recovers in time and training is deterministic. The model must
+/// then match a run without faults.
 fn full(algorithm: &str, seed: u64) -> Schedule {
     let faults = Faults { partitions: 2.0, store_failures: 1.5, ..HOSTILE };
     Schedule {

@@ -1,10 +1,9 @@
-//! Virtual time: what happens next.
+//! The event queue that drives virtual time.
 
 use crate::schedules::Millis;
 use std::collections::BTreeMap;
 
-/// Events in order of time; those of the same time in the order in which they were pushed, so that a
-/// run has one order whatever a heap would do.
+/// Events ordered by time. Ties are broken by insertion order, which keeps runs deterministic.
 #[derive(Debug)]
 pub(crate) struct Queue<T> {
     waiting: BTreeMap<(Millis, u64), T>,

@@ -1,11 +1,11 @@
-//! Report of a simulated run: the committed rounds, what went wrong on the way, and the trail.
+//! The report of a simulated run: its committed rounds, the faults that occurred and a trace.
 
 use crate::schedules::{Millis, Schedule};
 use algorithms::{Vector, Vectors, seed};
 use proto::digest::Digest;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Lines of the trail that are kept.
+/// Number of trace lines to keep.
 const TRAIL: usize = 40;
 
 /// A durably committed round.
@@ -13,9 +13,9 @@ const TRAIL: usize = 40;
 pub struct Committed {
     /// The round, from 0.
     pub round: u64,
-    /// Time at which the disk had it.
+    /// Time at which the round became durable.
     pub at: Millis,
-    /// The counted workers, in name order.
+    /// The workers whose updates were aggregated, sorted by name.
     pub participants: Vec<String>,
     /// The server's vectors after the round.
     pub digests: BTreeMap<String, Digest>,
@@ -25,7 +25,7 @@ pub struct Committed {
 
 macro_rules! incidents {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Counts of what went wrong.
+        /// Counts of the faults that occurred.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub struct Incidents {
             $($(#[$doc])* pub $name: u64,)*
@@ -66,13 +66,13 @@ incidents! {
     slow,
     /// Trainings that hung.
     stuck,
-    /// Deaths of the coordinator.
+    /// Coordinator crashes.
     coordinator_crashes,
     /// Stores that failed for a while.
     store_failures,
     /// Syncs that failed once.
     sync_failures,
-    /// Stores that were put back from an older copy.
+    /// Restores from a backup.
     restores,
     /// Pauses by the operator.
     pauses,
@@ -88,7 +88,7 @@ incidents! {
     named_stuck,
 }
 
-/// Something that must never happen, and did.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     /// The invariant's name.
@@ -108,21 +108,21 @@ pub struct Report {
     pub origin: (&'static str, String),
     /// Every committed round, in order of commit.
     pub rounds: Vec<Committed>,
-    /// Rounds that were committed and are not in the copy that was put back.
+    /// Committed rounds that were lost in a restore.
     pub undone: Vec<Committed>,
     /// The server's vectors at the end.
     pub server: Vectors,
-    /// Time at which the run was over; `None`: it was not.
+    /// Time at which the run finished, or `None` if it did not.
     pub finished: Option<Millis>,
     /// Events handled.
     pub events: u64,
     /// A hash over every noted event and its time.
     pub trace: u64,
-    /// Counts of what went wrong on the way.
+    /// Counts of the faults that occurred.
     pub incidents: Incidents,
     /// The first violation; the run stops at it.
     pub violation: Option<Violation>,
-    /// The last lines of the trail.
+    /// The last lines of the trace.
     pub trail: VecDeque<String>,
 }
 
@@ -167,7 +167,7 @@ impl Report {
         )
     }
 
-    /// The violation, the trail and how to replay it, for a failed test.
+    /// Formats the violation, the trace and the replay command for a failure message.
     pub fn explain(&self) -> String {
         let trail: Vec<&str> = self.trail.iter().map(String::as_str).collect();
         let (profile, algorithm) = &self.origin;

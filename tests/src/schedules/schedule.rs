@@ -1,4 +1,4 @@
-//! A run and its faults: everything that a run is a function of.
+//! A schedule: the configuration and faults that fully determine a simulated run.
 
 use crate::schedules::{Faults, Millis, Mutation, NoiseSetting, Vice};
 use algorithms::Params;
@@ -13,22 +13,22 @@ pub enum ScheduleError {
     /// More byzantine workers than workers.
     #[error("{byzantine} byzantine workers of {workers}")]
     Byzantine {
-        /// Vices given.
+        /// Number of Byzantine workers.
         byzantine: usize,
         /// Workers in all.
         workers: usize,
     },
-    /// A fault's probability or rate.
+    /// A fault's probability or rate is out of range.
     #[error("faults.{key} is {value}, expected {expected}")]
     Fault {
         /// Key of the fault.
         key: &'static str,
         /// Value that was given.
         value: String,
-        /// Range that would be right.
+        /// The valid range.
         expected: &'static str,
     },
-    /// Algorithm, rounds or cohort.
+    /// The algorithm, rounds or cohort settings are invalid.
     #[error(transparent)]
     Spec(#[from] SpecError),
 }
@@ -38,15 +38,15 @@ pub enum ScheduleError {
 pub struct Schedule {
     /// The profile that it was made from, for replaying it.
     pub profile: &'static str,
-    /// Everything random derives from it.
+    /// Seed for all randomness in the run.
     pub seed: u64,
-    /// The rule's name and its keys.
+    /// The algorithm's name and parameters.
     pub algorithm: (String, Params),
     /// Rounds to commit.
     pub rounds: u64,
     /// Virtual workers, the byzantine ones included.
     pub workers: usize,
-    /// Vices of the first workers, one each.
+    /// Byzantine behaviours, assigned to the first workers in order.
     pub byzantine: Vec<Vice>,
     /// Length of the model.
     pub dimension: usize,
@@ -64,11 +64,11 @@ pub struct Schedule {
     pub deadline_s: u64,
     /// Wait for a lost worker, in seconds.
     pub rejoin_s: u64,
-    /// Federated evaluation after every so many rounds; 0: never.
+    /// Number of rounds between federated evaluations, or 0 for none.
     pub evaluate_every: u64,
-    /// Rules of a run without rounds; `None`: the run has rounds.
+    /// Settings of an asynchronous run, or `None` for a synchronous one.
     pub asynchronous: Option<AsyncSpec>,
-    /// Mechanism of a private run; `None`: it promises nothing.
+    /// The privacy mechanism, or `None` for a run without differential privacy.
     pub private: Option<NoiseSetting>,
     /// Largest difference between two trainings of the same round.
     pub noise: f32,
@@ -105,9 +105,9 @@ impl Schedule {
         }
     }
 
-    /// Virtual time by which a run must be finished once the faults have stopped: backoff of workers
-    /// and store, one last wait for lost workers, two deadlines, and a fair time for every round,
-    /// which is its deadline if somebody in it never answers.
+    /// Returns the virtual time by which the run must finish. After the faults stop, it allows for worker and
+    /// store backoff, one wait for lost workers, two deadlines, and a budget per round. That budget includes
+    /// the full deadline if a worker never responds.
     pub fn bound(&self) -> Millis {
         let deadline = self.deadline_s * 1_000;
         let silent = |vice: &Vice| matches!(vice, Vice::Mute | Vice::Rounds | Vice::Evaluation);
@@ -116,10 +116,10 @@ impl Schedule {
         self.faults.until + 30_000 + self.rejoin_s * 1_000 + 2 * deadline + self.rounds * round
     }
 
-    /// Checks the schedule and gives the specification that coordinator and workers see.
+    /// Validates the schedule and returns the run specification that the coordinator and workers see.
     ///
     /// # Errors
-    /// If a value is out of its range; names it.
+    /// Names the value that is out of range.
     pub fn spec(&self) -> Result<RunSpec, ScheduleError> {
         for (key, value) in [("workers", self.workers), ("dimension", self.dimension)] {
             if value == 0 {
@@ -168,7 +168,8 @@ impl Schedule {
                 spec["cohort"]["population"] = self.workers.into();
             }
             if promise == NoiseSetting::Steps {
-                // Nobody makes it: the toy data have no records, and vectors have the schedule's length.
+                // This model is never built. The toy data has no records, and vectors use the schedule's
+                // dimension.
                 spec["model"] = serde_json::json!({ "kind": "linear" });
             }
             if NoiseSetting::SHARED.contains(&promise) {

@@ -1,4 +1,5 @@
-//! Runs at sites whose owners approve each run: who is waited for, who takes part, and what survives a restart.
+//! Tests runs at sites whose owners approve each run: waiting for decisions, participation, and persistence
+//! across restarts.
 
 use masks::FederationSecret;
 use proto::{
@@ -35,7 +36,7 @@ fn flat(rounds: u64, cohort: &str) -> String {
     )
 }
 
-/// The configuration with which the owner of a worker runs commands.
+/// Returns the worker configuration that its owner's commands would use.
 fn owner(federation: &Federation, worker: &str) -> Config {
     let mut config = Config::new(worker.parse().unwrap());
     config.state_dir = federation.workers_dir().join(worker);

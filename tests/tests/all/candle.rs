@@ -1,4 +1,4 @@
-//! Workers whose Rust program brings a model of candle, as the example of the documentation does.
+//! Tests workers that supply a custom candle model from Rust, using the documented example.
 
 #[path = "../../../worker/examples/candle.rs"]
 #[allow(dead_code, reason = "an example has a `main` of its own")]

@@ -1,6 +1,6 @@
-//! Properties that every algorithm of the registry keeps, whichever file it comes from. The machines rely
-//! on these properties: a retry repeats a computation and must give the same bytes, and a vector of
-//! the wrong name or length would be found only in the middle of a run.
+//! Checks the properties that every registered algorithm must have. The state machines rely on them: a
+//! retried computation must give the same bytes, and a vector with the wrong name or length would otherwise
+//! fail only in the middle of a run.
 
 use algorithms::{
     Algorithm, LocalRun, MODEL, Params, RoundFacts, Rule, Vector, Vectors,
@@ -26,15 +26,15 @@ fn each(check: impl Fn(&Rule, &dyn Algorithm)) {
     }
 }
 
-/// Different numbers for each `salt`, none of them zero.
+/// Returns a vector of non-zero values that depends on `salt`.
 fn some_vector(salt: usize) -> Vector {
     Arc::new((0..D).map(|k| ((k * 7 + salt * 3) % 11) as f32 * 0.1 - 0.45).collect())
 }
 
-/// A server in the middle of a run: no vector is zero.
+/// Returns server state as in the middle of a run, with no zero vectors.
 fn busy_server(algorithm: &dyn Algorithm) -> Vectors {
     let names = [MODEL].into_iter().chain(algorithm.server_vectors().iter().copied());
-    // Second moments are never negative; what else there is does not mind.
+    // Second moments must not be negative, and the other vectors accept positive values.
     let sized = |(salt, name): (usize, &str)| {
         let vector = some_vector(salt + 1);
         let positive = || Arc::new(vector.iter().map(|x| x.abs()).collect());
@@ -43,7 +43,7 @@ fn busy_server(algorithm: &dyn Algorithm) -> Vectors {
     names.enumerate().map(sized).collect()
 }
 
-/// The vectors that a worker receives, and nothing else.
+/// Returns only the vectors that a worker receives.
 fn sent_down(algorithm: &dyn Algorithm, server: &Vectors) -> Vectors {
     let names = [MODEL].into_iter().chain(algorithm.down().iter().copied());
     names.map(|name| (name.to_owned(), server[name].clone())).collect()
@@ -92,7 +92,7 @@ fn a_wrong_key_or_value_is_refused_by_name() {
         assert!(unknown.contains(rule.name) && unknown.contains("no_such_key"), "{unknown}");
         for (key, default) in &(rule.defaults)() {
             assert!(message(key, serde_json::json!([[1]])).is_some(), "{}: `{key}` is a list", rule.name);
-            // Beyond f32: becomes infinite on its way into the configuration.
+            // This value overflows `f32` and becomes infinite in the configuration.
             if default.is_f64() {
                 let infinite = message(key, 1e300.into()).expect("an infinite number is refused");
                 assert!(infinite.contains(key), "{infinite}");
@@ -193,7 +193,7 @@ fn equal_input_gives_equal_output() {
         let server = busy_server(algorithm);
         let down = sent_down(algorithm, &server);
         let state = algorithm.finish(some_run(&server[MODEL]), &down, &Vectors::new()).next;
-        // Another round in between: nothing may be remembered inside the algorithm.
+        // Run an unrelated round in between, to check that the algorithm keeps no hidden state.
         let first = algorithm.finish(some_run(&server[MODEL]), &down, &state);
         algorithm.finish(some_run(&some_vector(9)), &down, &Vectors::new());
         for other in [algorithm, again.as_ref()] {
@@ -284,13 +284,13 @@ fn everybody_on_a_quadratic_gets_near_its_minimum() {
         let mut server = fresh_server(algorithm, Arc::new(vec![0.0; D]));
         let mut states = vec![Vectors::new(); CLIENTS];
         let before = global_gradient_norm(&server[MODEL]);
-        // Steps that shrink with the sum of squares take their time.
+        // Adagrad-style step sizes shrink over time, so convergence needs many rounds.
         for _ in 0..1_500 {
             round(algorithm, &mut server, &mut states);
         }
         let after = global_gradient_norm(&server[MODEL]);
-        // Plain averaging keeps a bias of about 2 % here: unlike curvatures and several local steps. A
-        // perturbation of fixed length (SAM) adds its own.
+        // Plain averaging has a bias of about 2 % here, due to differing curvatures and multiple local steps.
+        // SAM's fixed-length perturbation adds further bias.
         assert!(after < 0.1 * before, "{}: gradient {before} → {after}", rule.name);
     });
 }

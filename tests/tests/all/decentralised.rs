@@ -1,5 +1,6 @@
-//! The decentralised rules of `gossip` with the local plans and compressors of `algorithms`: the two pure
-//! crates do not know each other, so it is here that their combination follows the golden vectors.
+//! Tests the decentralised algorithms of `gossip` together with the local plans and compressors of
+//! `algorithms`. The two crates are independent, so their combination is checked against the golden vectors
+//! here.
 
 use algorithms::{
     compress::Compressor,
@@ -20,7 +21,7 @@ fn matrix(value: &Value) -> Matrix {
     serde_json::from_value(value.clone()).unwrap()
 }
 
-/// Quadratics that are trained by the local steps of the federated algorithms, in `f64`.
+/// Quadratic objectives in `f64`, trained with the local steps of the federated algorithms.
 struct Walked {
     a: Matrix,
     c: Matrix,
@@ -83,7 +84,7 @@ fn ring() -> Schedule {
     Schedule::new(Arc::from(make("ring", &Params::new()).unwrap()), 4, 0).unwrap()
 }
 
-/// The largest distance from the trajectory under `key`.
+/// Returns the largest deviation from the golden trajectory `key`.
 fn off(key: &str, name: &str, keys: Value, mut task: Walked) -> f64 {
     let mut rule = choose(name, &serde_json::from_value::<Params>(keys).unwrap()).unwrap().rule;
     rule.begin(vec![vec![0.0; 3]; 4]);
@@ -117,7 +118,7 @@ fn the_project_s_compressors_carry_choco() {
     let key = "choco_top1_eta0.1_gamma0.3_T3";
     let top_1 = Some(Compressor::TopK { ratio: 0.33 });
     let off_by = off(key, "choco-sgd", json!({"gamma": 0.3}), Walked { compressor: top_1, ..Walked::new(1) });
-    // Through f32.
+    // The tolerance allows for rounding to `f32`.
     assert!(off_by < 1e-6, "{off_by}");
     let fine = Some(Compressor::Int8 { block: 4 });
     let task = Walked { compressor: fine, ..Walked::new(3) };

@@ -1,10 +1,10 @@
-//! Whatever a peer, a file or a person hands in: no decoder panics, and what it accepts it can write.
-//! The same functions are fuzzed for longer in `tests/fuzz/`.
+//! Property tests that no decoder panics and that accepted input survives a round trip. `tests/fuzz/` fuzzes
+//! the same functions for longer.
 
 use proptest::{collection::vec, prelude::*, sample::Index, test_runner::TestRunner};
 use starling_tests::decoders::{DECODERS, samples, write_samples};
 
-/// Bytes that lead nowhere, and valid ones that are damaged in a few places.
+/// Generates random bytes, and valid samples with a few corruptions.
 fn inputs(name: &str) -> impl Strategy<Value = Vec<u8>> + use<> {
     let samples = samples(name);
     assert!(!samples.is_empty(), "{name} has no sample");
@@ -34,15 +34,15 @@ fn no_decoder_panics() {
     }
 }
 
-/// An upload in more frames than a stream that yields now and then gives at once.
+/// Regression test: an upload with more frames than a cooperatively yielding stream returns in one poll.
 #[test]
 fn empty_messages_in_frames_of_a_byte() {
     let messages = DECODERS.iter().find(|(name, _)| *name == "messages").expect("there is one").1;
     assert!(messages(&[[0].as_slice(), &[0; 5 * 20]].concat()));
 }
 
-/// A sample that is refused would make the test above easy. `STARLING_SAMPLES=tests/fuzz/corpus` writes them
-/// where the fuzz targets look for them.
+/// A rejected sample would weaken the property test. Set `STARLING_SAMPLES=tests/fuzz/corpus` to also write
+/// the samples to the fuzz corpus.
 #[test]
 fn samples_are_accepted() {
     for (name, decode) in DECODERS {

@@ -1,5 +1,5 @@
-//! Whole federations over real sockets: the same seed gives the same models whatever happens on the
-//! way, and every promise to an operator is kept.
+//! Tests whole federations over real sockets. The same seed must give the same models despite restarts and
+//! timing, and operator commands must work as documented.
 
 use algorithms::rules::RULES;
 use proto::{
@@ -14,7 +14,7 @@ use starling_tests::{
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 
-/// A run of a small network on shares of the digits.
+/// Returns a run file for a small network on shards of the digits.
 fn digits(name: &str, algorithm: &str, seed: u64, rest: &str) -> String {
     format!(
         "name='{name}'\nrounds=3\nseed={seed}\n[model]\nkind='mlp'\nhidden=[16]\n\
@@ -23,7 +23,7 @@ fn digits(name: &str, algorithm: &str, seed: u64, rest: &str) -> String {
     )
 }
 
-/// A run of a bare vector.
+/// Returns a run file for a flat model.
 fn flat(name: &str, algorithm: &str, rounds: u64, seed: u64, workers: usize) -> String {
     format!(
         "name='{name}'\nrounds={rounds}\nseed={seed}\n[model]\nkind='flat'\nparameters=1000\n\
@@ -43,7 +43,7 @@ async fn toys(count: usize, pause_ms: u64) -> Federation {
     federation
 }
 
-/// The digests of a run of toys that nobody disturbs.
+/// Returns the model digests of a fault-free run with stub trainers.
 async fn undisturbed(spec: &str, workers: usize) -> Vec<Digest> {
     let mut federation = toys(workers, 0).await;
     let run = federation.operator.submit(spec).await;
@@ -51,7 +51,7 @@ async fn undisturbed(spec: &str, workers: usize) -> Vec<Digest> {
     federation.operator.digests(&run).await
 }
 
-/// Digests of a FedAvg and a SCAFFOLD run at once.
+/// Runs FedAvg and SCAFFOLD concurrently and returns their model digests.
 async fn train(order: &[usize], threads: usize, apart_ms: u64, seed: u64) -> [Vec<Digest>; 2] {
     let mut federation = Federation::start().await;
     let cohort = "[cohort]\nmin_workers=3\n";
@@ -64,7 +64,7 @@ async fn train(order: &[usize], threads: usize, apart_ms: u64, seed: u64) -> [Ve
     [federation.operator.digests(&fedavg).await, federation.operator.digests(&scaffold).await]
 }
 
-/// Digests of a run whose eight workers send different updates of several chunks.
+/// Returns the model digests of a run in which eight workers send different multi-chunk updates.
 async fn with_upload_memory(upload_memory_mib: usize) -> Vec<Digest> {
     let limits = coordinator::Config { upload_memory_mib, ..coordinator::Config::default() };
     let mut federation = Federation::start_with(&limits).await;
@@ -132,7 +132,7 @@ async fn a_killed_worker_comes_back_and_the_run_gives_the_same_models() {
     while federation.operator.worker("w1").await.unwrap().connected {
         sleep(Duration::from_millis(10)).await;
     }
-    // The others are done by now: it is missed in this round or in the next.
+    // The other workers have finished by now, so this round or the next must wait for the killed one.
     sleep(Duration::from_millis(150)).await;
     federation.add("w1", toy(60));
     let events = federation.operator.finished(&run).await;
@@ -162,7 +162,7 @@ async fn runs_share_workers_and_obey_their_operator() {
     let paused = operator.submit(&flat("paused", "scaffold", 5, 2, 2)).await;
     operator.committed(&paused, 0).await;
     operator.control(&paused, RunCommand::Pause).await;
-    // A commit that was under way is finished.
+    // Let any commit in progress finish.
     sleep(Duration::from_millis(150)).await;
     let before = operator.digests(&paused).await;
     let beside = operator.submit(&flat("beside", "feddyn", 3, 3, 2)).await;
@@ -196,7 +196,7 @@ async fn models_are_evaluated_here_and_there_and_can_be_taken_away() {
             assert!(accuracy.is_some_and(|share| (0.0..=1.0).contains(&share)), "{line:?}");
         }
         assert!(line.eval_loss.is_some() && line.federated_loss.is_some(), "{line:?}");
-        // The workers' shares of the held-out digits are the coordinator's set.
+        // Together, the workers' held-out shards are exactly the coordinator's held-out set.
         assert_eq!(line.eval_accuracy, line.federated_accuracy, "{line:?}");
         let clients = line.clients.as_deref().unwrap();
         assert_eq!((clients.accuracy.clients, clients.loss.clients), (2, 2));
@@ -275,7 +275,7 @@ async fn runs_that_commit_together_keep_their_vectors() {
     for run in &runs {
         federation.operator.finished(run).await;
     }
-    // Memory is gone: everything comes from the disk.
+    // After a restart, every vector must be read from disk.
     let mut federation = federation.restart_coordinator().await;
     for run in &runs {
         let last = federation.operator.digests(run).await.pop();
@@ -325,7 +325,7 @@ async fn a_failed_run_goes_on_after_its_last_round_once_the_cause_is_mended() {
         federation.operator.finished(&run).await;
         federation.operator.digests(&run).await
     };
-    // A toy declines every model but `flat`.
+    // The stub trainer declines every model except `flat`.
     federation.workers.pop().unwrap().kill().await;
     federation.add("w0", toy(0));
     let again =

@@ -1,4 +1,5 @@
-//! Runs that are trained again without one of their workers: nothing of it is in the new model, and the old ones go.
+//! Tests client unlearning by retraining. The new model must not depend on the removed worker, and the old
+//! models must be deleted.
 
 use proto::{
     digest::Digest,
@@ -13,7 +14,7 @@ use starling_tests::{
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Shares of the digits; the second is the leaver's.
+/// Number of data shards. The second one belongs to the worker that is removed.
 const SHARES: usize = 4;
 const LEAVER: usize = 1;
 
@@ -25,7 +26,7 @@ fn digits(algorithm: &str, workers: usize) -> String {
     )
 }
 
-/// Workers with their shares of the digits.
+/// Starts a federation with one worker for each of these shards.
 async fn sites(shares: impl IntoIterator<Item = usize>) -> Federation {
     let mut federation = Federation::start().await;
     for index in shares {
@@ -34,14 +35,14 @@ async fn sites(shares: impl IntoIterator<Item = usize>) -> Federation {
     federation
 }
 
-/// Files of the coordinator's vectors.
+/// Lists the coordinator's vector files.
 fn files(federation: &Federation) -> BTreeSet<String> {
     let folder: PathBuf = federation.workers_dir().with_file_name("coordinator").join("vectors");
     let entries = std::fs::read_dir(folder).expect("the coordinator's folder");
     entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// Waits for the end of a run that takes another one's place, and for the end of the other one's models.
+/// Waits until the replacement run has finished and the old run's models are deleted.
 async fn replaced(federation: &mut Federation, told: &Retraining) -> String {
     let new = told.replacement.clone().expect("a new run").id;
     federation.operator.finished(&new).await;
@@ -95,7 +96,7 @@ fn bowl(centre: f32) -> Trainer {
     Trainer::Bowl(Bowl { centre, pause: Duration::from_millis(60) })
 }
 
-/// Digests of the models of two workers whom nobody joins.
+/// Returns the model digests of a run with only the two remaining workers.
 async fn of_two(rounds: u64) -> Vec<Digest> {
     let mut federation = Federation::start().await;
     federation.add("w0", bowl(0.0));
@@ -120,7 +121,7 @@ async fn a_late_worker_costs_the_rounds_since_the_newest_older_state_alone_whate
     let Some(RunEvent::UpdateApplied { round: first, .. }) = seen.last() else { panic!("{seen:?}") };
     federation.operator.committed(&old, *first).await;
 
-    // The old run is in the middle of a round, and the coordinator dies twice.
+    // Start retraining in the middle of a round, and crash the coordinator twice.
     let told = federation.operator.forget(&old, "w2").await.expect("it was counted");
     let from = first - first % 2;
     assert_eq!((told.first_counted, told.from_round, told.others), (Some(*first), from, 2));
@@ -154,7 +155,7 @@ async fn a_restart_after_a_worker_was_forgotten_keeps_the_models_of_all_other_ru
         others.push(run);
     }
     let mut federation = federation.restart_coordinator().await;
-    // The old run has given way once more when this one ends.
+    // By the time this run ends, the restarted coordinator has repeated the old run's cleanup.
     let last = federation.operator.submit(&bowls(1, "")).await;
     federation.operator.finished(&last).await;
     for run in &others {

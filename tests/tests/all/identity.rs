@@ -1,5 +1,5 @@
-//! Strangers, impostors and those who were let go: each meets the coordinator over TLS, is refused for
-//! the reason that is true, and the run goes on without noticing.
+//! Tests authentication over TLS. Unknown, impersonating and revoked clients must be rejected with the right
+//! reason, without disturbing the run.
 
 use coordinator::access::audit::{Entry, digest};
 use identity::{Authority, Bundle, Outward, Role, SigningRequest, Tcp, Token, Validity};
@@ -34,14 +34,14 @@ use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use worker::access::{Route, enrol};
 
 const DAY: u64 = 24 * 3600;
-/// Time within which everything comes that must.
+/// Timeout for anything that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// A coordinator with an authority; stops when dropped.
+/// A coordinator with a certificate authority. It stops when dropped.
 struct Site {
     address: SocketAddr,
     authority: Authority,
@@ -91,7 +91,7 @@ impl Site {
         route.endpoint().unwrap().connect_with_connector(route.connector()).await.unwrap()
     }
 
-    /// Without a certificate.
+    /// Connects without a client certificate.
     async fn anonymous(&self) -> Channel {
         let route = Route::newcomer(&self.url(), Arc::new(Tcp), self.authority.fingerprint()).unwrap();
         route.endpoint().unwrap().connect_with_connector(route.connector()).await.unwrap()
@@ -102,7 +102,7 @@ impl Site {
     }
 }
 
-/// Every unary client on one connection.
+/// The operator and access clients, sharing one connection.
 struct Client {
     operator: OperatorClient<Channel>,
     access: AccessClient<Channel>,
@@ -190,7 +190,7 @@ async fn a_role_is_what_its_holder_may_do() {
     let mut admin = Client::new(operator);
     admin.submit(1).await.unwrap();
 
-    // A worker is one worker: neither its greeting nor its uploads may name another.
+    // A worker may not use another name, in either its `Hello` or its uploads.
     let mut posing = Peer::over(worker.clone(), "other", hello("other")).await.unwrap();
     match posing.next().await {
         Ok(Body::Refusal(refusal)) => {
@@ -215,7 +215,7 @@ async fn a_role_is_what_its_holder_may_do() {
     let mut replies = honest.fleet.upload(tokio_stream::iter([first])).await.unwrap().into_inner();
     refused(replies.message().await, Code::PermissionDenied, "from a relay");
 
-    // A relay is those whose names begin with its own.
+    // A relay may act only for workers whose names start with its own.
     let relay = site.channel(&site.issue(Role::Relay, "north")).await;
     let mut its = Peer::over(relay.clone(), "north.1", hello("north.1")).await.unwrap();
     assert!(matches!(its.next().await, Ok(Body::Welcome(_))));
@@ -259,7 +259,7 @@ async fn a_token_lets_one_machine_join_once() {
     refused(join(&free, "../w", "f.pem").await, Code::InvalidArgument, "not a valid");
     join(&free, "w4", "f.pem").await.unwrap();
 
-    // The answer got lost: the same key asks again, and is answered.
+    // If the response is lost, enrolling again with the same key succeeds.
     let lost = admin.token(v1::Role::Observer, "o", 60).await;
     let file = site.file("o.pem");
     let request = SigningRequest::open(&file).unwrap().der().unwrap();
@@ -313,7 +313,7 @@ async fn a_revocation_ends_live_streams_and_the_next_attempts() {
     refused(access.renew(v1::RenewRequest { request }).await, Code::Unauthenticated, "was revoked");
     let unused = enrol(&site.url(), Arc::new(Tcp), &spare, "w", &site.file("spare.pem")).await;
     assert!(unused.unwrap_err().to_string().contains("not known"), "unused tokens end, too");
-    // With a new token the machine may come back, under its name.
+    // With a new token, the machine may enrol again under the same name.
     let token = admin.token(v1::Role::Worker, "w", 60).await;
     let back = enrol(&site.url(), Arc::new(Tcp), &token, "w", &site.file("back.pem")).await.unwrap();
     sleep(Duration::from_secs(1)).await;
@@ -328,7 +328,7 @@ async fn ended_and_foreign_certificates_are_refused_by_name() {
     let past = Validity { from: now() - 100, until: now() - 10 };
     let expired = Bundle::issue(&site.authority, Role::Operator, "late", &[], past).unwrap();
     let trusting = Bundle::issue(&other, Role::Operator, "mallory", &[], Validity::lasting(now(), DAY));
-    // It knows the right authority, and shows a certificate of another.
+    // This client trusts the right authority but presents a certificate from a different one.
     let tls =
         identity::client(identity::Current::new(&trusting.unwrap()).unwrap(), site.authority.certificate());
     let foreign = identity::Connector::new(Arc::new(Tcp), Some(tls.unwrap()));
@@ -351,7 +351,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     causes.fold(format!("{error:?}"), |text, cause| format!("{text}: {cause:?}"))
 }
 
-/// Also: workers enrol by themselves, train over TLS, and live longer than their certificates.
+/// Also checks that workers enrol automatically, train over TLS and outlive their first certificates.
 #[tokio::test]
 async fn certificates_are_renewed_before_they_end() {
     let site = Site::start(DAY, |tls| tls.certificate_s = 3).await;
@@ -380,7 +380,7 @@ async fn certificates_are_renewed_before_they_end() {
     let held = Bundle::load(&config.identity_file()).unwrap().unwrap();
     assert!(held.identity().not_after > now());
     task.abort();
-    // The coordinator's own first certificate has ended long ago, too.
+    // The coordinator's own first certificate has also expired by now.
     assert_eq!(
         Client::new(site.channel(&site.issue(Role::Observer, "o")).await).runs().await.unwrap().len(),
         1
@@ -432,7 +432,7 @@ async fn open_watches_hear_of_the_end_and_do_not_hold_it_up() {
     assert_eq!(unknown.message().await.unwrap(), None, "it heard one thing");
 }
 
-/// A proxy that lets `ann` through to one address, whichever host is asked for, and keeps what it was asked.
+/// Starts a proxy that admits the user `ann`, forwards every tunnel to `to`, and records the requests.
 async fn proxy(to: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, asked) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<String>>>::default());
@@ -503,7 +503,7 @@ async fn noise_is_answered_with_an_alert_and_hung_up_on() {
 async fn a_flood_of_connections_keeps_nobody_out() {
     let site = Site::start(DAY, |_| {}).await;
     let mut admin = site.admin().await;
-    // None of them says a word; more than may shake hands at the same time.
+    // Open more silent connections than there are handshake slots.
     let mut flood = Vec::new();
     for _ in 0..limits::HANDSHAKES + 100 {
         flood.push(TcpStream::connect(site.address).await.unwrap());
@@ -521,7 +521,7 @@ async fn a_flood_of_connections_keeps_nobody_out() {
     let mut peer = Peer::over(channel, "w", hello("w")).await.unwrap();
     assert!(matches!(peer.next().await, Ok(Body::Welcome(_))));
     assert!(began.elapsed() < limits::HANDSHAKE * 3, "{:?}", began.elapsed());
-    // Those that showed no certificate and ask for nothing hold few places.
+    // Idle anonymous connections may occupy only a limited number of slots.
     let mut quiet = Vec::new();
     for _ in 0..limits::CONNECTIONS_ANONYMOUS * 2 {
         let route = Route::newcomer(&site.url(), Arc::new(Tcp), site.authority.fingerprint()).unwrap();

@@ -1,5 +1,5 @@
-//! A peer with a certificate of its own that speaks in another's name: it is refused, by name, whatever it
-//! says; what it says of third peers moves nobody; and the run goes on.
+//! Tests an authenticated peer that impersonates another. Every such message must be rejected, its gossip
+//! about third parties must not redirect them, and the run must continue.
 
 use identity::{Authority, Validity};
 use proto::{peers, spec::RunSpec, v1};
@@ -19,14 +19,14 @@ const RUN: &str = "name='impostors'\nmode='decentralised'\nrounds=60\nseed=5\n[m
     parameters=500\n[data]\nname='none'\n[algorithm]\nkind='sgp'\n[evaluation]\nevery=0\n\
     [topology]\nkind='ring'\nnodes=2\nretry_ms=300\nevict_after_s=10.0\n";
 
-/// Somebody of the run who lies.
+/// A malicious member of the run.
 struct Liar {
     asker: Asker,
     run: Vec<u8>,
 }
 
 impl Liar {
-    /// A rumour as chitchat writes it, that tells of peers by name, generation and address.
+    /// Sends a datagram in chitchat's format that lists peers by name, generation and address.
     async fn rumour(
         &self,
         to: SocketAddr,
@@ -44,7 +44,7 @@ impl Liar {
             datagram.push(4);
             datagram.extend(address.ip().octets());
             datagram.extend(address.port().to_le_bytes());
-            // The heartbeat is now, so that it is news each time.
+            // Use the current time as the heartbeat, so that each datagram looks new.
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
             for number in [now, 0, 0] {
                 datagram.extend(number.to_le_bytes());
@@ -64,7 +64,7 @@ fn refused(answer: Result<(), Status>, what: &str) {
     assert!(status.message().contains("peer `mallory`"), "{what}: {status}");
 }
 
-/// Everything that has a sender, in the name of another.
+/// Sends every kind of message that has a sender field, in the victim's name.
 async fn speak_as(liar: &Liar, to: SocketAddr, victim: v1::PeerMember, me: v1::PeerMember) {
     let run = || liar.run.clone();
     let mut client = liar.asker.client(to);
@@ -111,11 +111,12 @@ async fn nobody_speaks_in_the_name_of_another_peer() {
 
     speak_as(&liar, a.address, at_b.member.unwrap(), at_a.member.unwrap()).await;
 
-    // Rumours: as somebody else, or with the answer to somebody else.
+    // Send datagrams with a forged sender, and with a forged reply address.
     let place = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     refused(liar.rumour(a.address, place, &[("b", 9, place)]).await, "a rumour");
     refused(liar.rumour(a.address, b.address, &[("mallory", 9, place)]).await, "an answer elsewhere");
-    // Its word on a third peer is heard, as gossip must be, but moves nobody who has spoken itself.
+    // Gossip about third parties is accepted, but must not change the address of a peer that has been
+    // contacted directly.
     let later = now * 2_000;
     for _ in 0..4 {
         let of = [("mallory", 1, place), ("b", later, place), ("a", later, place)];
@@ -128,7 +129,7 @@ async fn nobody_speaks_in_the_name_of_another_peer() {
         assert_eq!(member.address, true_one.to_string(), "{}", member.name);
         assert!(member.live && member.reachable, "{member:?}");
     }
-    // And who answers at a forged address is not taken for whom it was said to be.
+    // A peer that answers at a forged address is not mistaken for the expected one.
     let mut wrong = liar.asker.0.client_of("b", &a.address.to_string(), ConnectionKind::Small).unwrap();
     let status = wrong.peer_status(v1::PeerStatusRequest {}).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -145,7 +146,7 @@ async fn nobody_speaks_in_the_name_of_another_peer() {
     }
 }
 
-/// The digest by which peers know their run: that of the run file's content.
+/// Returns the digest of the run file, by which peers identify their run.
 fn blake3_of(spec: &RunSpec) -> Vec<u8> {
     proto::digest::Digest::of(spec.to_json().as_bytes()).0.to_vec()
 }

@@ -1,5 +1,5 @@
-//! Tests of whole federations, in one program: separate ones would each compile and link the same services.
-//! `bad_peers.rs` stands apart because it reads the memory of its process.
+//! Tests of whole federations, in one binary so that the services are compiled and linked only once.
+//! `bad_peers` is a separate binary because it measures its process's memory.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod approval;

@@ -1,4 +1,5 @@
-//! A secure run with more workers than mask with each other all alike: neighbours on a ring, and a few helpers.
+//! Tests secure aggregation with too many workers for a complete masking graph. Each worker masks with its
+//! neighbours in a sparse graph, and a few helpers hold the shares.
 
 use masks::{FederationSecret, Introduction, MaskKey, VouchingKey};
 use proto::{
@@ -18,7 +19,7 @@ use worker::secure::Secure;
 const WORKERS: usize = 70;
 const IDLER: &str = "idler";
 
-/// Takes part in every round, and never uploads.
+/// Joins every round but never uploads.
 async fn idle(mut peer: Peer) {
     while let Ok(told) = peer.next().await {
         match told {
@@ -36,7 +37,7 @@ async fn idle(mut peer: Peer) {
     }
 }
 
-/// Many workers, and one that never uploads.
+/// Starts many workers, plus one that never uploads.
 async fn crowd() -> (Federation, JoinHandle<()>) {
     let mut federation = Federation::start().await;
     for index in 0..WORKERS {
@@ -82,7 +83,7 @@ async fn a_crowd_adds_up_noise_shares_in_32_bits_although_one_worker_is_missing(
     );
     let run = federation.operator.submit(&spec).await;
     let events = federation.operator.finished(&run).await;
-    // Masks that are left on a sum make it longer than noise does.
+    // Leftover masks would make the sum's norm far larger than noise does, which would void the round.
     assert!(!events.iter().any(|event| matches!(event, RunEvent::RoundVoid { .. })), "{events:#?}");
     assert_eq!(federation.operator.metrics(&run).await[0].participants, WORKERS);
     idler.abort();

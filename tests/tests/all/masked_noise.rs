@@ -1,5 +1,5 @@
-//! A private round whose updates are masked has the means of the same round without masks, to the last bit: the same
-//! noise on the same integers. Masks themselves cancel, which `masked_sums.rs` shows.
+//! Tests that a private round gives bit-identical means with and without masking, since the same noise is
+//! added to the same integers. `masked_sums.rs` shows that the masks themselves cancel.
 
 use algorithms::{
     Algorithm, LocalRun, Vectors,
@@ -27,14 +27,14 @@ const D: usize = 70;
 const ROUND: u64 = 2;
 const WORKERS: u64 = 4;
 
-/// Cohort of a run whose noise belongs to a sum, which is divided by a declared number of clients.
+/// Cohort settings for mechanisms that noise the sum and divide it by a declared population.
 const SUM: &str = "population=4,min_updates=4";
 const ALONE: &str = "min_updates=4";
 const EVERYONE: &str = "sampling={kind='everyone'}";
 const SHARES: &str = "least_shares=3\nsampling={kind='everyone'}";
 const CAP: &str = "participation={most=5}\nstrategy={kind='toeplitz',factor={kind='square_root'}}";
 
-/// Mechanisms whose noise is on uploads or on their sum: name, cohort, and what else belongs to them.
+/// Mechanisms that noise the uploads or their sum, each with its name, cohort settings and extra keys.
 const MECHANISMS: [[&str; 3]; 6] = [
     ["skellam", SUM, SHARES],
     ["distributed_discrete_gaussian", SUM, SHARES],
@@ -53,7 +53,7 @@ fn run_file(mechanism: [&str; 3], secure: &str) -> String {
     )
 }
 
-/// An update of a worker with noise that depends on the worker alone, and the facts that go with it.
+/// Returns a worker's update, with noise seeded by the worker alone, and its metadata.
 fn update(
     spec: &Arc<RunSpec>,
     algorithm: &dyn Algorithm,
@@ -97,7 +97,7 @@ fn release(spec: &RunSpec, aggregator: &PrivateAggregator, sum: Sum) -> Vectors 
     aggregator.release(&mut state, sum, ROUND, 0.1, &Secret::new([3; 32])).unwrap()
 }
 
-/// Means of a round whose coordinator sees each update, and of one whose coordinator sees the sum of their integers.
+/// Returns the round's means when the coordinator sees each update, and when it sees only their integer sum.
 fn means(mechanism: [&str; 3]) -> [Vectors; 2] {
     let [open, secure] =
         ["", "[secure]\n"].map(|secure| Arc::new(RunSpec::from_toml(&run_file(mechanism, secure)).unwrap()));
@@ -146,7 +146,7 @@ fn every_mechanism_has_the_means_of_a_round_without_masks() {
     }
 }
 
-/// Lets a worker take part in runs with masks, and in others.
+/// Configures a worker to support secure aggregation without requiring it.
 fn mask(config: &mut worker::Config) {
     config.secure = Some(Secure { required: false, ..Secure::new(FederationSecret([7; 32])) });
 }

@@ -1,5 +1,5 @@
-//! Runs with secure aggregation whose coordinator or workers fail: no round has a second sum, and nobody is waited for in
-//! vain.
+//! Tests secure aggregation with failing coordinators and workers. No round may be unmasked twice, and no
+//! round may wait indefinitely.
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -35,12 +35,12 @@ const NAMES: [&str; 3] = ["w0", "w1", "w2"];
 const SECRET: FederationSecret = FederationSecret([7; 32]);
 const PARAMETERS: usize = 20;
 
-/// Lets a worker take part in secure runs, and in others.
+/// Configures a worker to support secure aggregation without requiring it.
 fn mask(config: &mut worker::Config) {
     config.secure = Some(Secure { required: false, ..Secure::new(SECRET) });
 }
 
-/// A run of a bare vector with secure aggregation; `rest` begins inside `[cohort]`.
+/// Returns a run file for a flat model with secure aggregation. `rest` continues the `[cohort]` section.
 fn flat(rounds: u64, rest: &str) -> String {
     format!(
         "name='s'\nrounds={rounds}\nseed=3\n[model]\nkind='flat'\nparameters={PARAMETERS}\n[data]\nname='digits'\n\
@@ -74,7 +74,7 @@ async fn personal_parts_change_no_model_when_updates_are_masked() {
     }
 }
 
-/// Three workers that go different ways, each with 10 examples.
+/// Starts three workers with different optima and 10 examples each.
 async fn bowls() -> Federation {
     let mut federation = Federation::start().await;
     for (index, name) in NAMES.into_iter().enumerate() {
@@ -96,7 +96,7 @@ async fn sums_of_32_bits_give_the_models_of_a_run_without_masks_where_their_boun
     assert_eq!(digests.len(), 1, "{digests:?}");
 }
 
-/// Waits until a run says so.
+/// Waits until the run's status reason contains `text`.
 async fn says(federation: &mut Federation, run: &str, text: &str) {
     let start = Instant::now();
     loop {
@@ -220,8 +220,8 @@ async fn a_restored_backup_sums_no_round_up_twice_although_its_run_had_ended_mea
     assert_eq!((members.len(), members.last()), (ROUNDS, Some(&3)), "{members:?}");
 }
 
-/// Introduces a worker, uploads an update of zeros, and returns the round when the worker is asked to help to take its
-/// masks off, or what it is told instead. `key`: all its keys follow from it.
+/// Announces a worker's keys, which are derived from `key`, and uploads an all-zero update. Returns the round
+/// once the worker is asked to help unmask, or else the response that it got.
 async fn upload_and_fall_silent(
     peer: &mut Peer,
     name: &str,
@@ -290,7 +290,7 @@ fn masked_upload(told: &v1::Mask, worker: &str, lr: f32, words: &[i64], sealed: 
     Upload { header, chunks: chunks(vec![Bytes::from(bytes)], 0).collect() }
 }
 
-/// Three workers that upload for a round and do not help to take its masks off.
+/// Runs three workers that upload for a round but do not help to unmask it.
 async fn close_in_vain(federation: &Federation, key: u8) -> Vec<u64> {
     let address = federation.coordinator.address;
     let silent = NAMES.into_iter().zip(0..).map(|(name, index)| async move {
@@ -309,7 +309,7 @@ async fn a_round_is_not_summed_up_a_second_time_when_its_run_has_failed_meanwhil
         .restart_coordinator_after(|folder| {
             let files =
                 fs::read_dir(folder.join("vectors")).expect("vectors").map(|file| file.expect("a file"));
-            // Integers of the masked sum, and three scalars behind them.
+            // The file holds the masked sum's integers, followed by three scalars.
             let length = (PARAMETERS as u64 + 3) * 8;
             let sums: Vec<_> =
                 files.filter(|file| file.metadata().expect("its length").len() == length).collect();
@@ -396,6 +396,6 @@ async fn a_worker_with_another_secret_is_told() {
     let mut peer = Peer::join_masking(federation.coordinator.address, NAMES[0]).await;
     federation.operator.submit(&flat(1, "")).await;
     let told = upload_and_fall_silent(&mut peer, NAMES[0], 20, FederationSecret([8; 32])).await.unwrap_err();
-    // The last one to upload is refused at once.
+    // The last worker to upload is rejected immediately.
     assert!(told.contains("`w0` masks differently") || told == "Rejected(Masks)", "{told}");
 }

@@ -1,5 +1,5 @@
-//! A round whose updates are masked gives every algorithm the means of the same round without masks, to the last bit:
-//! what is summed up are the integers of `algorithms::fold`.
+//! Tests that every algorithm gets bit-identical means with and without masking, because both paths sum the
+//! integers of `algorithms::fold`.
 
 use algorithms::{
     Algorithm, LocalRun, MODEL, Vector, Vectors,
@@ -28,7 +28,7 @@ fn identity(worker: usize) -> Identity {
     }
 }
 
-/// Masks of each worker, and those that take the rest off the sum of all but the last one, who never uploads.
+/// Returns each worker's masks, and the masks that remain on the sum when the last worker never uploads.
 fn masked(length: usize) -> (Vec<Masked>, Masks) {
     let introduce = |worker: usize| {
         let identity = identity(worker);
@@ -98,7 +98,8 @@ fn update(algorithm: &dyn Algorithm, worker: usize) -> Vectors {
     algorithm.finish(LocalRun::new(down[MODEL].clone(), end, 4, 0.1), &down, &Vectors::new()).upload
 }
 
-/// Integers that the folds of an algorithm add for one update, then the weight in each fold.
+/// Returns the integers that an algorithm's accumulators add for one update, followed by its weight in each
+/// accumulator.
 fn integers(algorithm: &dyn Algorithm, worker: usize) -> Vec<i64> {
     let upload = update(algorithm, worker);
     let mut words = Vec::new();
@@ -112,12 +113,12 @@ fn integers(algorithm: &dyn Algorithm, worker: usize) -> Vec<i64> {
     words
 }
 
-/// Means of a sum of such integers.
+/// Converts a sum of those integers to means.
 fn means(algorithm: &dyn Algorithm, sum: &[i64], workers: usize) -> Vec<Vec<f32>> {
     let folds = accumulators(algorithm, D);
     let (mut words, weights) = sum.split_at(sum.len() - folds.len());
     let mean = |(mut fold, weight): (Accumulator, &i64)| {
-        // A fold that weighs all alike counts updates; any other one knows the sum of their examples.
+        // A uniformly weighted accumulator counts updates. The others use the total number of examples.
         let (examples, times) = match fold.fold().weighting {
             Weighting::Uniform => (0, workers),
             Weighting::Examples => (*weight as u64, 1),

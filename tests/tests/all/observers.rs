@@ -1,5 +1,5 @@
-//! Somebody with an observer's certificate at a decentralised run: it sees all peers, and whatever else it
-//! tries, alone or in a crowd, it is no peer, moves no mass, and is waited for by nobody.
+//! Tests observers of a decentralised run. They can see every peer, but cannot act as a peer, move mass or
+//! delay the run.
 
 use identity::{Authority, Bundle, Role, Validity};
 use proto::{peers, spec::RunSpec, v1};
@@ -30,7 +30,7 @@ fn refused<T>(answer: Result<T, Status>, what: &str) {
     assert!(status.message().contains("observer `olga`"), "{what}: {status}");
 }
 
-/// All that a peer could say, from somebody who is none, in its own name and in another's.
+/// Sends every peer message as an observer, under both its own name and the victim's.
 async fn try_everything(asker: &Asker, to: SocketAddr, run: &[u8], victim: v1::PeerMember) {
     let mut client = asker.client(to);
     let own = v1::PeerMember { id: peers::id_of("olga"), incarnation: 1 };
@@ -86,7 +86,7 @@ async fn an_observer_sees_everything_and_is_nobody() {
     assert_eq!(found.members.len(), 2, "{found:?}");
     try_everything(&observer, a.address, &run, victim).await;
 
-    // A crowd that never stops to ask, and one that goes away in the middle of an answer.
+    // Start many clients that poll constantly, and some that disconnect in the middle of a response.
     let crowd: Vec<_> = (0..24)
         .map(|_| {
             let (observer, at) = (observer.clone(), [a.address, b.address]);
@@ -101,7 +101,7 @@ async fn an_observer_sees_everything_and_is_nobody() {
         let gone = tokio::time::timeout(Duration::from_micros(300), observer.status(b.address)).await;
         drop(gone);
     }
-    // The run neither waits for an observer nor counts it, nor is its mass another.
+    // The run must not wait for observers or count them as members, and its mass must be unchanged.
     let operator = Asker::new(&bundle(&authority, Role::Operator, "anna"));
     let sum =
         |ends: &[v1::PeerStatusReply], of: fn(&v1::PeerStatusReply) -> f64| ends.iter().map(of).sum::<f64>();
@@ -126,7 +126,7 @@ async fn an_observer_sees_everything_and_is_nobody() {
         assert_eq!(names.len(), 2, "{names:?}");
         assert!(!names.contains(&"olga") && end.members.iter().all(|member| member.live), "{end:?}");
     }
-    // An observer is told the same as an operator, at most a moment older.
+    // An observer sees the same status as an operator, possibly slightly older.
     let seen = observer.until(a.address, |status| status.phase == "finished").await;
     let operators = operator.status(a.address).await.unwrap();
     assert_eq!((seen.w, seen.holding, seen.members.len()), (operators.w, operators.holding, 2));

@@ -1,4 +1,4 @@
-//! Runs with models that only workers have: who can train them, what they begin with, and what comes out.
+//! Tests custom models that only workers have: worker eligibility, initial weights and export.
 
 use proto::{
     CAPABILITIES,
@@ -56,7 +56,7 @@ async fn a_run_that_waits_says_what_its_workers_lack() {
     waits_because(&mut federation, &run, "asks for them when 1 workers").await;
 }
 
-/// Waits until the summary of a waiting run gives that reason; the whole of it.
+/// Waits until a waiting run's reason contains `reason`, and returns the full text.
 async fn waits_because(federation: &mut Federation, run: &str, reason: &str) -> String {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -69,7 +69,7 @@ async fn waits_because(federation: &mut Federation, run: &str, reason: &str) -> 
     }
 }
 
-/// Content of a file of the toy's model: all weights 8, a BatchNorm's mean and its counter.
+/// Returns initial values for the stub's model: all weights 8, a BatchNorm mean and its counter.
 fn first() -> FirstModel {
     let counter = Constant { name: "bn.count".into(), shape: vec![], element: "I64".into() };
     let parts = ModelParts {
@@ -148,7 +148,7 @@ async fn a_built_in_model_begins_with_given_weights_too() {
         "name='flat'\nrounds=1\n[model]\nkind='flat'\nparameters=4\n[data]\nname='{DATA}'\n\
          [algorithm]\nkind='scaffold'\n"
     );
-    // The coordinator knows `body` before `head`.
+    // The coordinator's layout has `body` before `head`.
     let tensors = vec![("head".to_owned(), vec![2]), ("body".to_owned(), vec![2])];
     let parts = ModelParts { tensors, ..ModelParts::default() };
     let given = FirstModel { parts, weights: vec![1.0, 2.0, 3.0, 4.0], ..FirstModel::default() };
@@ -186,7 +186,7 @@ async fn without_weights_the_first_worker_by_name_is_asked() {
     assert!(summary.reason.contains("when 2 workers that offer it are connected"), "{}", summary.reason);
     let error = federation.operator.export(&run).await.unwrap_err();
     assert!(error.message().contains("has no model yet"), "{error}");
-    // Questions to workers do not depend on the coordinator's memory.
+    // Requests for the initial model must survive a coordinator restart.
     let mut federation = federation.restart_coordinator().await;
     federation.add("site-1", Trainer::Own(Own::new("cnn", 8.0)));
     let events = federation.operator.finished(&run).await;
@@ -218,7 +218,7 @@ async fn a_worker_that_cannot_make_the_model_is_named_and_another_one_asked() {
     federation.operator.watch(&run, received).await;
 }
 
-/// A worker that speaks by hand and offers the model; the list is of its features.
+/// Connects a scripted worker that offers the model and has these capabilities.
 async fn by_hand(federation: &Federation, name: &str, capabilities: &[&str]) -> Peer {
     let Said::Hello(hello) = hello(name) else { panic!("a greeting is a Hello") };
     let hello = Hello {
@@ -256,7 +256,7 @@ async fn first_weights_go_on_where_they_broke_off_and_come_from_who_was_asked() 
     let (judged, from) = asked.send(of("site-1")).await;
     assert_eq!((judged, from), (Judged::Applied, Some(chunks[0].data.len() as u64)));
     assert_eq!(asked.send(of("site-1")).await.0, Judged::Duplicate, "the verdict may be lost");
-    // It was not asked for the model, but it can train it.
+    // This worker was not asked for the initial model, but can still train it.
     assert_eq!(old.assignment().await.vectors[0].length, 100_000);
 }
 

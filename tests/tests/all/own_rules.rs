@@ -1,5 +1,5 @@
-//! Algorithms that somebody wrote for a run: a real federation has the bits of the simulation, and asks the owners of
-//! its workers.
+//! Tests custom algorithms. A real federation must match the simulation bit for bit, and workers run only
+//! what their owners allow.
 
 use algorithms::own::Program;
 use data::Split;
@@ -26,7 +26,7 @@ fn program(name: &str) -> serde_json::Value {
     serde_json::from_str::<serde_json::Value>(programs).expect("programs")[name].clone()
 }
 
-/// A run with one of the rules, or one of the program's by its name in small letters.
+/// Returns a run file for a custom algorithm, or for a built-in one if the name is in lower case.
 fn spec(rule: &str, rest: &str) -> String {
     let text = format!(
         "name='{rule}'\nrounds=4\nseed=5\n[model]\nkind='mlp'\nhidden=[16]\n[data]\nname='digits'\n\

@@ -1,5 +1,5 @@
-//! The coordinator's page against a real coordinator with real runs: what it tells is what the ledger and the
-//! log say, nothing of a stranger's text is taken for markup, and nobody who asks can hold up a round.
+//! Tests the coordinator's status page with real runs. It must agree with the ledger and the event log,
+//! escape untrusted text, and never delay a round.
 
 use coordinator::store::{Store, StoredEvent};
 use identity::{Authority, Bundle, Current, Role, Validity};
@@ -136,7 +136,7 @@ async fn a_run_is_seen_while_it_goes_on() {
     let seen = metrics.metric("starling_worker_last_seen_timestamp_seconds", "w0").unwrap();
     assert!((now() as f64 - seen).abs() < 60.0, "{seen}");
     assert!(metrics.metric("process_resident_memory_bytes", "") > Some(1e6), "{metrics:?}");
-    // The sums are those of the lines, once nothing moves.
+    // Once the run has stopped, the totals must equal the sums over its metrics records.
     federation.operator.control(&run, v1::RunCommand::Cancel).await;
     let told = until(page, &path, |reply| reply.json()["state"] == "cancelled").await.json();
     let lines = federation.operator.metrics(&run).await;
@@ -153,7 +153,7 @@ async fn a_run_is_seen_while_it_goes_on() {
     let all = get(page, "/runs.json").await.json();
     assert_eq!((&all["runs"][0]["id"], &all["pages"]), (&run.clone().into(), &1.into()));
 
-    // The log in parts, as `run watch --json` prints it.
+    // The log is paginated, in the format of `run watch --json`.
     let watched = federation.operator.watch(&run, RunEvent::is_last).await;
     let log = get(page, &format!("/runs/{run}/log.json?from=1")).await.json();
     assert_eq!(log["events"], watched.len());
@@ -193,7 +193,7 @@ async fn what_is_not_there_and_what_may_not_be_asked_is_said() {
     for path in ["/?page=0", "/?page=999999999", "/?page=x", "/workers?page=18446744073709551615"] {
         assert_eq!(get(page, path).await.status, 200, "{path}");
     }
-    // A web site whose name was made to resolve to here.
+    // Reject foreign `Host` headers, which a DNS rebinding attack would send.
     for host in ["evil.example", "evil.example:8080", ""] {
         assert_eq!(ask(page, "GET", "/", host).await.status, 421, "{host}");
     }
@@ -213,7 +213,8 @@ async fn what_is_not_there_and_what_may_not_be_asked_is_said() {
     assert_eq!(rude.status, 400, "{rude:?}");
     let long = format!("GET /{} HTTP/1.1\r\nHost: localhost\r\n\r\n", "x".repeat(100_000));
     let stream = TcpStream::connect(page).await.unwrap();
-    // Refused while it is being sent: the answer, or the end of the connection.
+    // The request is rejected while it is still being sent, so the client sees either the response or a
+    // closed connection.
     let (mut reader, mut writer) = stream.into_split();
     let _ = tokio::io::AsyncWriteExt::write_all(&mut writer, long.as_bytes()).await;
     let mut said = Vec::new();
@@ -308,7 +309,7 @@ async fn long_logs_are_read_in_parts() {
 async fn a_crowd_at_the_page_holds_up_no_round() {
     let mut federation = toys(2, 0).await;
     let page = federation.coordinator.page;
-    // Those who connect and say nothing, and those who never stop asking.
+    // Add clients that connect and stay silent, and clients that send requests constantly.
     let mut silent = Vec::new();
     for _ in 0..80 {
         silent.push(TcpStream::connect(page).await.unwrap());
@@ -326,7 +327,7 @@ async fn a_crowd_at_the_page_holds_up_no_round() {
         .collect();
     let run = federation.operator.submit(&plain("crowded", 30)).await;
     federation.operator.finished(&run).await;
-    // Whoever says nothing loses its place.
+    // Silent clients are eventually disconnected, which frees their slots.
     let told = until(page, &format!("/runs/{run}.json"), |reply| reply.json()["state"] == "finished").await;
     assert_eq!(told.json()["committed"], 30);
     crowd.iter().for_each(tokio::task::JoinHandle::abort);
@@ -365,7 +366,7 @@ impl Site {
         Self { page: at, authority, stop, _dir: dir }
     }
 
-    /// Asks as the holder of a certificate.
+    /// Sends a GET request with a certificate for this role and name.
     async fn get(&self, role: Role, name: &str, path: &str) -> Reply {
         let validity = Validity::lasting(now(), 3_600);
         let bundle = Bundle::issue(&self.authority, role, name, &[], validity).unwrap();
@@ -398,7 +399,7 @@ async fn with_tls_only_operators_and_observers_read() {
             "{role}: {reply:?}"
         );
     }
-    // In clear there is nothing to read.
+    // A plaintext request gets no content.
     let mut stream = TcpStream::connect(site.page).await.unwrap();
     let _ =
         tokio::io::AsyncWriteExt::write_all(&mut stream, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await;

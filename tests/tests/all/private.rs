@@ -1,5 +1,5 @@
-//! Private runs over real sockets: every release is in the ledger and costs what is shown, the budget
-//! stops what does not fit it, and an update that does not keep to the bound is not counted.
+//! Tests differentially private runs over real sockets. Every release is charged to the ledger, the reported
+//! ε matches it, the budget is enforced, and updates above the clipping norm are rejected.
 
 use coordinator::{
     private::PrivateAggregator,
@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 
 const DRAWN: &str = "sampling={kind='poisson',rate=0.5}\n";
 
-/// A run of a bare vector on the data set `digits`.
+/// Returns a private run file for a flat model on the `digits` dataset.
 fn private(name: &str, rounds: u64, promise: &str) -> String {
     format!(
         "name='{name}'\nrounds={rounds}\n[model]\nkind='flat'\nparameters=1000\n[data]\nname='digits'\n\
@@ -71,13 +71,13 @@ async fn what_is_shown_is_what_the_ledger_says_and_nothing_tells_who_took_part()
     assert!((1..=8).all(|round| journal.paid(&run, round)));
     assert_eq!(report::epsilon(journal.ledger(), 1e-5, 1).epsilon, shown[7]);
 
-    // The data set has one ledger: nothing of that size is left in it.
+    // The dataset has a single ledger, which has no room for another such run.
     let refused = federation.operator.refused(&spec).await;
     assert!(refused.contains("not even one round fits") && refused.contains("`digits`"), "{refused}");
     let other = spec.replace("zero_out", "add_remove");
     assert!(federation.operator.refused(&other).await.contains("state the same"));
 
-    // Only an operator's word ends it, and the lines before stay.
+    // Only an operator's reset restores the budget, and earlier entries are kept.
     assert!(federation.operator.reset("digits", " ").await.unwrap_err().message().contains("reason"));
     assert!(
         federation
@@ -98,7 +98,7 @@ async fn what_is_shown_is_what_the_ledger_says_and_nothing_tells_who_took_part()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_runs_under_way_will_spend_is_not_promised_twice() {
-    // Nobody trains: nothing is spent, all is planned.
+    // With no workers, the budget is reserved but not spent.
     let mut federation = Federation::start().await;
     let operator = &mut federation.operator;
     let spec = |name: &str, rounds| private(name, rounds, &format!("noise_multiplier=1.0\n{DRAWN}"));
@@ -108,7 +108,7 @@ async fn what_runs_under_way_will_spend_is_not_promised_twice() {
     for want in ["above the budget of 4", "not even one round fits", &format!("`{first}` (10 rounds)")] {
         assert!(refused.contains(want), "{want}: {refused}");
     }
-    // A run that watches no budget may not spend what another was promised either.
+    // A run without its own budget may not spend what another run has reserved either.
     let refused = operator.refused(&spec("loose", 1)).await;
     assert!(refused.contains(&format!("the budget of run `{first}`")), "{refused}");
     operator.control(&first, RunCommand::Cancel).await;
@@ -121,12 +121,12 @@ async fn what_runs_under_way_will_spend_is_not_promised_twice() {
     operator.submit(&strict("second", 10)).await;
 }
 
-/// Pays for three releases of another run while the coordinator is down, as when an operator puts back an older store
-/// of runs: the gate at submission cannot foresee them.
+/// Charges three releases of another run while the coordinator is down, as if an older store had been
+/// restored. The check at submission cannot foresee them.
 fn three_rounds_of_another_run(folder: &Path) {
     let store = loop {
         match Store::open(folder) {
-            // A thread of the stopped coordinator ends after it.
+            // A thread of the stopped coordinator may still hold the store.
             Err(StoreError::InUse { .. }) => std::thread::sleep(Duration::from_millis(10)),
             opened => break opened.unwrap(),
         }
@@ -274,7 +274,8 @@ async fn a_round_with_too_few_shares_is_not_released() {
     let Some(RunEvent::RoundShort { updates, needed, .. }) = events.last() else { panic!("{events:?}") };
     assert_eq!((*updates, *needed), (3, 4));
     assert!(federation.operator.metrics(&run).await.is_empty());
-    // A contribution without rotation and noise is no share, but what the ring can hold is not told apart.
+    // An upload without rotation and noise is not a valid share, but the coordinator can only check that its
+    // values fit the integer range.
     let mut upload = late.update(&assignment, &[0.0; 1024]);
     upload.header.vectors[0].name = "shares".into();
     assert_eq!(
@@ -298,7 +299,7 @@ async fn what_is_told_of_a_round_is_paid_for_with_it() {
     let run = federation.operator.submit(&private("told", 12, &told)).await;
     federation.operator.finished(&run).await;
     let lines = federation.operator.metrics(&run).await;
-    // A toy's loss is 0.5, two of four take part on average, and σ of their number is 1.6.
+    // The stub's loss is 0.5. On average two of four workers take part, and the count has σ = 1.6.
     assert!(
         lines.iter().any(|line| line.participants > 0) && lines.iter().all(|line| line.participants < 16)
     );
@@ -307,7 +308,7 @@ async fn what_is_told_of_a_round_is_paid_for_with_it() {
         losses.iter().all(|loss| (0.0..=1.0).contains(loss)) && losses.iter().any(|loss| *loss > 0.0),
         "{losses:?}"
     );
-    // The same promise without: nothing is told, and it costs the same.
+    // The same guarantee without metrics costs the same and releases no metrics.
     let silent = private("silent", 12, &format!("noise_multiplier=0.5\n{DRAWN}"));
     federation.operator.reset("digits", "the other run").await.unwrap();
     let other = federation.operator.submit(&silent).await;

@@ -1,5 +1,5 @@
-//! Regions behind relays: the coordinator commits the same models as if their workers were connected to it, whatever
-//! happens to a relay, and what cannot go through one is refused by name.
+//! Tests regions behind relays. The coordinator must commit the same models as with direct connections, even
+//! if a relay fails, and must reject runs that relays cannot support.
 
 use algorithms::rules::RULES;
 use proto::{digest::Digest, event::Metrics, v1::coordinator_message::Body};
@@ -13,7 +13,7 @@ use starling_tests::{
 use std::{net::SocketAddr, time::Duration};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-/// A run of a small network on unequal shares of the digits.
+/// Returns a run file for a small network on unequal shards of the digits.
 fn digits(kind: &str, workers: usize, rounds: u64) -> String {
     format!(
         "name='{kind}'\nrounds={rounds}\nseed=3\n[model]\nkind='mlp'\nhidden=[16]\n\
@@ -24,7 +24,7 @@ fn digits(kind: &str, workers: usize, rounds: u64) -> String {
 
 const RELAYS: [&str; 2] = ["north", "south"];
 
-/// A federation whose workers are connected to the coordinator, or to a relay for each half of them.
+/// A federation whose workers connect either directly or through two relays.
 struct Regions {
     federation: Federation,
     relays: Vec<Relay>,
@@ -50,7 +50,7 @@ impl Regions {
         Self { federation, relays }
     }
 
-    /// Lines of the runs, of which some go on at once.
+    /// Runs the specifications, several at a time, and returns their metrics records.
     async fn train(&mut self, specs: &[String]) -> Vec<Vec<Metrics>> {
         let operator = &mut self.federation.operator;
         let mut lines = Vec::new();
@@ -125,7 +125,7 @@ fn bowl(index: usize) -> Trainer {
     Trainer::Bowl(Bowl { centre: index as f32, pause: Duration::from_millis(1) })
 }
 
-/// A run of a bare vector.
+/// Returns a run file for a flat model.
 fn flat_vector(name: &str, rest: &str) -> String {
     format!(
         "name='{name}'\nrounds=3\nseed=1\n[model]\nkind='flat'\nparameters=1000\n[data]\nname='digits'\n\
@@ -153,7 +153,7 @@ async fn updates_that_cannot_be_added_up_go_through_one_by_one() {
     assert_eq!(scores(&relayed), scores(&flat));
 }
 
-/// Number that a worker is told for the runs it will hear of.
+/// Returns the history id that a connecting worker receives.
 async fn history(address: SocketAddr, name: &str) -> u64 {
     let mut peer = Peer::open(address, name, hello(name)).await;
     match peer.next().await {
@@ -182,7 +182,7 @@ async fn a_run_whose_noise_the_coordinator_adds_is_refused_behind_relays() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn updates_that_a_relay_refuses_lead_to_quarantine() {
-    // The first worker goes far too far.
+    // The first worker's updates far exceed the norm limit.
     let trainer = |index| bowl(if index == 0 { 1_000_000 } else { index });
     let mut regions = Regions::start(2, false, trainer).await;
     let spec = flat_vector("faulty", "[vetting]\nmax_norm=10000.0\nquarantine_after=2\n");

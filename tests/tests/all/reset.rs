@@ -1,5 +1,5 @@
-//! Runs whose workers keep state between rounds go on when that state no longer fits: after a backup was restored, and
-//! after a worker has lost its disk.
+//! Tests that runs with client state can continue after that state becomes inconsistent, because a backup was
+//! restored or a worker lost its disk.
 
 use proto::{
     event::{Metrics, RunEvent},
@@ -19,7 +19,7 @@ fn add(federation: &mut Federation, index: usize) {
     federation.add(&format!("w{index}"), Trainer::Bowl(bowl));
 }
 
-/// A federation that trains with SCAFFOLD, after some rounds.
+/// Starts a SCAFFOLD run and waits for a few rounds.
 async fn begin() -> (Federation, String) {
     let mut federation = Federation::start().await;
     for index in 0..WORKERS {
@@ -34,7 +34,7 @@ async fn begin() -> (Federation, String) {
     (federation, run)
 }
 
-/// Waits for the end; gives the lines of all rounds, and how often states were reset.
+/// Waits for the run to finish. Returns its metrics records and the number of state resets.
 async fn end(federation: &mut Federation, run: &str) -> (Vec<Metrics>, usize) {
     let events = federation.operator.finished(run).await;
     let resets = events.iter().filter(|event| matches!(event, RunEvent::StatesReset { .. })).count();
@@ -51,7 +51,7 @@ async fn a_restored_backup_goes_on_with_empty_client_states() {
     let (federation, run) = begin().await;
     let backup = federation.workers_dir().with_file_name("backup");
     let mut federation = federation.restart_coordinator_after(|folder| copy(folder, &backup)).await;
-    // One round more than the backup can have.
+    // Wait for one more round than the backup can contain.
     let known = federation.operator.metrics(&run).await.len() as u64;
     federation.operator.committed(&run, known).await;
     let mut federation = federation

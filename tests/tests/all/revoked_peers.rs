@@ -1,5 +1,5 @@
-//! A peer whose certificate is revoked in the middle of a run: its connections end, nobody hears it any more, it
-//! is evicted as if it had crashed, and the others go on with all of their mass.
+//! Tests revoking a peer's certificate during a run. Its connections close, it is evicted as if it had
+//! crashed, and the other peers continue without losing mass.
 
 use identity::{Authority, Bundle, Revocations, Role, Validity};
 use proto::v1;
@@ -73,13 +73,13 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
     let thief = Asker::new(&Bundle::load(&scene.path().join("c.pem")).unwrap().unwrap());
     thief.status(a.address).await.unwrap();
 
-    // A list that the authority did not sign is refused, whoever brings it.
+    // A list that the authority did not sign is rejected, even from an operator.
     let stranger = Authority::create("test", Validity::lasting(now(), 3600)).unwrap();
     let forged = stranger.revoke(&Revocations::default(), Role::Peer, "b", now()).unwrap();
     let refused = revoke(&scene.operator, a.address, &forged).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 
-    // One that it signed reaches everybody through one; the open connection ends as well.
+    // A signed list given to one peer reaches all of them, and closes open connections.
     let list = scene.authority.revoke(&Revocations::default(), Role::Peer, "c", now()).unwrap();
     assert_eq!(revoke(&scene.operator, a.address, &list).await.unwrap(), 1);
     for peer in [&a, &b] {
@@ -93,11 +93,11 @@ async fn a_peer_that_is_revoked_in_mid_run_is_fenced_and_the_others_go_on() {
                 assert!(refused.message().contains("peer `c` was revoked"), "{refused}");
                 break;
             }
-            // The connection was cut in the middle of a call; the next one is told.
+            // The connection was cut in the middle of a call. The next call gets the reason.
             assert!(began.elapsed() < PATIENCE, "{refused}");
         }
     }
-    // Nobody asks it any more, and what it sends is not heard: it stays out.
+    // The revoked peer is no longer contacted and its messages are ignored, so it stays evicted.
     sleep(Duration::from_secs(2)).await;
     let mut sums = [0.0; 2];
     for peer in [&a, &b] {
@@ -140,7 +140,7 @@ async fn a_list_is_read_again_when_it_changes_and_kept_over_a_restart() {
     }
     let list = scene.authority.revoke(&nobody, Role::Peer, "c", now()).unwrap();
     std::fs::write(&file, list.text()).unwrap();
-    // `a` has no file: it hears of it from `b`.
+    // `a` has no list file and learns of the revocation from `b`.
     for peer in [&a, &b] {
         scene.operator.until(peer.address, |status| live(status).len() == 2).await;
     }
@@ -155,7 +155,7 @@ async fn a_list_is_read_again_when_it_changes_and_kept_over_a_restart() {
     scene.operator.until(a.address, |status| status.phase != "meeting").await;
     let refused = thief.status(a.address).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
-    // A peer that finds itself on the list does not start, nor does one with a damaged list.
+    // A peer refuses to start if it is on the list, or if the list is corrupt.
     c.stop.cancel();
     c.task.await.unwrap().unwrap();
     let damaged = scene.start("d", &[a.address], Some(file.clone())).await.task.await.unwrap().unwrap_err();

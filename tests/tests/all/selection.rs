@@ -1,4 +1,4 @@
-//! The best round of a run and early stopping: exact values, restarts, and the simulation.
+//! Tests best-round selection and early stopping, including restarts and agreement with the simulator.
 
 use data::Split;
 use proto::{
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const CLIENTS: usize = 4;
 
-/// Weights are 8 at first and halved in each round: after round 2 they are 1, which is the best.
+/// Submits a run whose weights start at 8 and halve each round. They reach the optimum of 1 after round 2.
 async fn submit_halving(federation: &mut Federation, name: &str) -> String {
     for worker in ["site-1", "site-2"] {
         federation.add(worker, Trainer::Own(Own::new("cnn", 1.0)));

@@ -1,5 +1,5 @@
-//! The simulator against the real thing: a federation over sockets and a simulation with the same seed,
-//! cohort and shares have the same model in every round.
+//! Tests that a simulation and a real federation with the same seed, cohort and shards produce the same model
+//! in every round.
 
 use data::{Dataset, Split};
 use masks::FederationSecret;
@@ -57,7 +57,7 @@ fn judged(spec: &str, threads: usize, test: Option<Dataset>) -> Outcome {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_simulation_is_the_federation_without_sockets() {
     let mut federation = Federation::start().await;
-    // No state, client state, state that is sent again.
+    // These cover no client state, client state, and state that the server sends back.
     let kinds = ["fedavg", "scaffold", "afedpd"];
     let mut runs = Vec::new();
     for kind in kinds {
@@ -197,10 +197,12 @@ async fn personal_models_are_the_same_in_both() {
             assert_eq!(up, [3 * 4 * scalars; 4], "{name}");
         }
         if *name == "fedslr" {
-            // Bytes of the model as it is. Who has that of the first round from another run fetches nothing.
+            // Size of the uncompressed model. A worker that has the initial model cached from another run
+            // fetches nothing.
             let dense = (784 * 16 + 16 + 16 * 10 + 10) * 4;
             let down = real.iter().map(|line| line.bytes_down).collect::<Vec<_>>();
-            // Three train and four evaluate; whoever trained has fetched already what it evaluated.
+            // Three workers train and four evaluate. A worker that trains already has the model that it
+            // evaluated.
             assert!(down[1..].iter().all(|bytes| (1..3 * dense).contains(bytes)), "{down:?}");
         }
     }
@@ -300,7 +302,7 @@ async fn masked_updates_that_keep_common_places_are_small_and_train() {
         let real = federation.operator.metrics(&id).await;
         let losses: Vec<f64> = real.iter().filter_map(|line| line.train_loss).collect();
         assert!(losses.len() == 4 && losses[3] < losses[0], "{run:?}: {losses:?}");
-        // Three updates with 8 bytes for each place that is kept; SCAFFOLD sums up two means of one vector.
+        // Three updates use 8 bytes per retained index. SCAFFOLD sums two means of one vector.
         let parameters = 784 * 16 + 16 + 16 * 10 + 10;
         assert!(real.iter().all(|line| line.bytes_up < 3 * 2 * parameters), "{run:?}: {real:?}");
         let digests: Vec<Digest> = real.iter().map(|line| line.model_digest).collect();

@@ -1,5 +1,5 @@
-//! A slow line carries an update: a site with little bandwidth takes part as any other, and its worker is not taken for
-//! dead while what it sends waits in the modem.
+//! Tests uploads over a slow connection. A worker must not be declared dead while its heartbeats queue behind
+//! its upload.
 
 use proto::event::RunEvent;
 use starling_tests::{
@@ -14,19 +14,19 @@ use tokio::{
     time::sleep,
 };
 
-/// Bytes that the line carries upwards in a second.
+/// Uplink bandwidth in bytes per second.
 const BYTES: usize = 25_000;
 const PACKET: usize = 1_400;
-/// Packets that the modem holds back.
+/// Number of packets that the simulated modem buffers.
 const MODEM: usize = 200;
 
-/// Bytes that one connection has sent, on their way to the other end.
+/// Bytes in transit on one connection.
 struct Packet {
     bytes: Vec<u8>,
     to: mpsc::UnboundedSender<Vec<u8>>,
 }
 
-/// A line to an address. All its connections share the way up, in which packets wait in one row.
+/// Starts a throttled proxy to `to`. All its connections share one uplink queue.
 async fn line(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -68,7 +68,7 @@ async fn line(to: SocketAddr) -> SocketAddr {
 #[tokio::test]
 async fn an_update_comes_over_a_slow_line_at_the_first_try() {
     let mut federation = Federation::start().await;
-    // 240 kB: ten seconds, in which no heartbeat comes through.
+    // The 240 kB upload takes ten seconds, during which no heartbeat gets through.
     let run = federation.operator.submit(
         "name='slow'\nrounds=1\n[model]\nkind='flat'\nparameters=60000\n[data]\nname='digits'\n[evaluation]\nevery=0\n",
     );

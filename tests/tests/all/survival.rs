@@ -1,7 +1,8 @@
-//! The state of every algorithm survives: server and client vectors come back from the disk as they were, so
-//! that a run whose coordinator and workers are killed at any moment gives the models of an undisturbed one.
-//! Goes over the registry: a new file is tested without being named. Toy training; `cli/tests/all/crash.rs` has
-//! processes and real training.
+//! Tests that every algorithm's server and client state survives crashes. A run whose coordinator and workers
+//! are killed at random must give the same models as a fault-free run.
+//!
+//! The test iterates over the registry, so new algorithms are covered automatically. It uses stub trainers.
+//! `cli/tests/all/crash.rs` uses real processes and real training.
 
 use algorithms::{rules::RULES, seed::mix};
 use proto::{digest::Digest, event::RunEvent};
@@ -14,15 +15,15 @@ use tokio::time::sleep;
 
 const WORKERS: usize = 3;
 const ROUNDS: usize = 4;
-/// Enough for the rounds to be spread over the kills.
+/// Duration of local training, long enough for the kills to fall in different rounds.
 const PAUSE_MS: u64 = 30;
-/// Victims, one after the other: workers, and between them the coordinator.
+/// The order in which the workers and the coordinator are killed.
 const VICTIMS: [usize; WORKERS + 1] = [0, COORDINATOR, 1, 2];
 const COORDINATOR: usize = WORKERS;
-/// Then the runs may end in peace: one that cannot is found stuck.
+/// Maximum number of kills. After that, a run that cannot finish is reported as stuck.
 const KILLS: usize = 40;
 
-/// Runs beside those of every rule: parts of the model that stay with their workers.
+/// Additional runs in which part of the model is personalised.
 const PERSONAL: [(&str, &str); 2] = [
     ("personal-joint", "[algorithm]\nkind='scaffold'\n[personal]\ntensors=['head']\n"),
     (
@@ -38,7 +39,7 @@ fn every_run() -> Vec<(String, String)> {
     rules.chain(PERSONAL.map(|(name, sections)| (name.to_owned(), sections.to_owned()))).collect()
 }
 
-/// Numbers drawn from a seed.
+/// A seeded random number generator.
 struct Random(u64);
 
 impl Random {
@@ -53,7 +54,7 @@ fn add(federation: &mut Federation, index: usize, pause_ms: u64) {
     federation.add(&format!("w{index}"), Trainer::Bowl(bowl));
 }
 
-/// A federation with a run of every rule, all at once.
+/// Starts a federation and submits one run per algorithm, all at once.
 async fn begin(pause_ms: u64) -> (Federation, Vec<String>) {
     let mut federation = Federation::start().await;
     let mut runs = Vec::new();
@@ -70,7 +71,7 @@ async fn begin(pause_ms: u64) -> (Federation, Vec<String>) {
     (federation, runs)
 }
 
-/// Waits until all are done; the digests of each.
+/// Waits for all runs to finish and returns the model digests of each.
 async fn end(mut federation: Federation, runs: &[String]) -> Vec<Vec<Digest>> {
     let mut digests = Vec::new();
     for run in runs {
@@ -84,8 +85,8 @@ async fn end(mut federation: Federation, runs: &[String]) -> Vec<Vec<Digest>> {
     digests
 }
 
-/// Kills one after the other until all runs are done; digests, and the runs that were hit in the middle by
-/// the coordinator's and by a worker's end.
+/// Kills processes in turn until all runs finish. Returns the digests, and the runs interrupted by a
+/// coordinator kill and by a worker kill.
 async fn disturbed(seed: u64) -> (Vec<Vec<Digest>>, [BTreeSet<String>; 2]) {
     let mut random = Random(seed);
     let (mut federation, runs) = begin(PAUSE_MS).await;
@@ -129,7 +130,7 @@ async fn every_algorithm_gives_the_same_models_when_everybody_is_killed() {
     }
     for (by, hit) in ["the coordinator", "a worker"].into_iter().zip(hit) {
         let all = runs.iter().cloned().collect::<BTreeSet<_>>();
-        // Which one is over too soon is the machine's affair.
+        // Depending on the machine's speed, a few runs may finish before any kill.
         let missed: Vec<_> = all.difference(&hit).collect();
         assert!(missed.len() * 10 <= all.len(), "not hit in the middle by the end of {by}: {missed:?}");
     }

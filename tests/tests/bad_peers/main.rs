@@ -1,5 +1,5 @@
-//! Peers that break the protocol, each in one way: each is told which rule it broke, nobody else
-//! notices, and the run goes on with those who keep the rules.
+//! Tests workers that each violate the protocol in one way. Each must get the right rejection reason, and the
+//! run must continue with the honest workers.
 
 use bytes::{Buf, BufMut};
 use proto::{
@@ -33,7 +33,7 @@ use tonic::{
 
 const LENGTH: usize = 1_000;
 
-/// A run of a bare vector; `rest` begins inside `[cohort]`.
+/// Returns a run file for a flat model. `rest` continues the `[cohort]` section.
 fn flat(rounds: usize, parameters: usize, rest: &str) -> String {
     format!(
         "name='flat'\nrounds={rounds}\n[model]\nkind='flat'\nparameters={parameters}\n[data]\nname='digits'\n\
@@ -43,7 +43,7 @@ fn flat(rounds: usize, parameters: usize, rest: &str) -> String {
 
 type Case = (&'static str, fn(Upload) -> Upload, RejectReason);
 
-/// The first element replaced.
+/// Replaces one element of the upload with `value`.
 fn with(upload: Upload, value: f32) -> Upload {
     let mut values = vec![0.001; LENGTH];
     values[LENGTH / 2] = value;
@@ -55,7 +55,7 @@ fn change(mut upload: Upload, how: impl Fn(&mut Upload)) -> Upload {
     upload
 }
 
-/// Vetting accepts a norm of 150 here, so that an element of 129 is refused for itself.
+/// The norm limit is 150 here, so that an element of 129 is rejected for its range and not for the norm.
 const VALUES: &[Case] = &[
     ("NaN", |u| with(u, f32::NAN), RejectReason::NotFinite),
     ("infinity", |u| with(u, f32::NEG_INFINITY), RejectReason::NotFinite),
@@ -92,14 +92,14 @@ const CHUNKS: &[Case] = &[
     ("too long", |u| u.with_bytes(0, vec![0; LENGTH * 4 + 4]), RejectReason::Length),
 ];
 
-/// Highest address space of this process so far, in MiB.
+/// Returns this process's peak virtual memory, in MiB.
 fn peak_mib() -> u64 {
     let status = fs::read_to_string("/proc/self/status").expect("Linux tells");
     let line = status.lines().find_map(|line| line.strip_prefix("VmPeak:")).expect("the peak is told");
     line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number of kB") / 1024
 }
 
-/// Each case in a round of its own, beside an honest worker.
+/// Checks that each case is rejected, in its own round alongside an honest worker.
 async fn each_is_refused(cases: &[Case], vetting: &str) {
     let mut federation = Federation::start().await;
     let rest = format!("min_workers=2\n[vetting]\nquarantine_after=0\n{vetting}");
@@ -131,7 +131,7 @@ async fn bad_values_are_refused() {
     each_is_refused(VALUES, "max_norm=150.0\n").await;
 }
 
-/// Ten of 1,000 scalars as `top-k` sends them: form, positions, values, and three bytes to whole words.
+/// Encodes ten of 1,000 elements as `top-k` does: a format byte, indices, values and three bytes of padding.
 fn packed(mut upload: Upload, falsify: fn(&mut Vec<u8>)) -> Upload {
     let positions = (0..10_u32).flat_map(u32::to_le_bytes);
     let values = [0.001_f32; 10].into_iter().flat_map(f32::to_le_bytes);
@@ -193,7 +193,7 @@ async fn huge_elements_are_refused_without_a_bound_on_the_norm() {
 async fn bad_shapes_are_refused_before_anything_is_allocated() {
     let before = peak_mib();
     each_is_refused(SHAPES, "").await;
-    // Other tests run beside this one; 10 GB would be seen nevertheless.
+    // Other tests run concurrently, but a 10 GB allocation would still be detected.
     assert!(peak_mib() - before < 5_000, "{before} MiB before, {} MiB after", peak_mib());
 }
 
@@ -223,7 +223,7 @@ async fn a_header_in_place_of_a_chunk_is_refused() {
         other @ Reply::Ready(_) => panic!("{other:?}"),
     }
     federation.operator.finished(&run).await;
-    // A chunk in place of the header.
+    // Send a first message that is not a header.
     let (out, queue) = tokio::sync::mpsc::channel(1);
     out.send(UploadRequest { body: None }).await.unwrap();
     let requests = tokio_stream::wrappers::ReceiverStream::new(queue);
@@ -252,7 +252,7 @@ async fn wrong_addressees_are_told_and_an_update_is_counted_once() {
     }
     assert_eq!(a.send(good.clone()).await, (Judged::Applied, Some(0)));
     assert_eq!(a.send(good.clone()).await, (Judged::Duplicate, None));
-    // Its content does not matter: the worker was counted.
+    // A second upload is a duplicate regardless of its content.
     assert_eq!(a.send(good.clone().with_values(&[0.5; LENGTH])).await.0, Judged::Duplicate);
     b.obey().await;
     federation.operator.committed(&run, 0).await;
@@ -329,7 +329,7 @@ async fn bad_greetings_are_refused() {
     let _first = Peer::join(address, "twice").await;
     assert_eq!(refused(address, "twice", 1).await, ErrorCode::Name);
     assert!(federation.operator.worker("twice").await.unwrap().connected);
-    // A newer worker is spoken to in our version.
+    // A newer worker is answered with the coordinator's protocol version.
     let Said::Hello(greeting) = hello("new") else { panic!("hello greets") };
     let newer = v1::Hello { protocol_version: 99, capabilities: vec!["later".into()], ..greeting };
     let mut newer = Peer::open(address, "new", Said::Hello(newer)).await;
@@ -361,7 +361,7 @@ async fn noise_on_the_port_disturbs_nobody() {
     let mut noise = Vec::new();
     for seed in 0..20_u8 {
         let mut stream = TcpStream::connect(address).unwrap();
-        // Some begin as HTTP/2 does.
+        // Half of the inputs start with the HTTP/2 preface.
         let begin: &[u8] = if seed % 2 == 0 { b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" } else { b"" };
         let mut bytes = begin.to_vec();
         bytes.extend((0..=255_u8).map(|i| i.wrapping_mul(37).wrapping_add(seed)));
@@ -374,7 +374,7 @@ async fn noise_on_the_port_disturbs_nobody() {
     assert!(federation.operator.worker("honest").await.unwrap().connected);
 }
 
-/// Sends bytes as they are, in gRPC's envelope.
+/// A codec that sends raw bytes in a gRPC envelope.
 #[derive(Debug, Clone, Copy, Default)]
 struct Raw;
 
@@ -413,7 +413,7 @@ impl Decoder for Raw {
     }
 }
 
-/// The answer of a call to one message of any bytes.
+/// Calls an RPC with one message of arbitrary bytes and returns the status.
 async fn answer(address: SocketAddr, call: &str, bytes: Vec<u8>) -> Status {
     let mut grpc = tonic::client::Grpc::new(channel(address));
     grpc.ready().await.expect("the connection is open");
@@ -449,7 +449,7 @@ async fn garbage_in_every_call_is_refused_with_a_reason() {
     federation.operator.finished(&run).await;
 }
 
-/// Sends the header and two chunks, then is gone, as a process that is killed.
+/// Sends the header and two chunks, then disappears like a killed process.
 fn begin_upload(address: SocketAddr, upload: Upload) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime of its own");
@@ -460,7 +460,7 @@ fn begin_upload(address: SocketAddr, upload: Upload) {
         for chunk in upload.chunks.into_iter().take(2) {
             out.send(UploadRequest { body: Some(Sent::Chunk(chunk)) }).await.expect("the call lives");
         }
-        // Until they have arrived.
+        // Wait for the chunks to arrive.
         sleep(Duration::from_millis(200)).await;
         (fleet, out, replies)
     });
@@ -490,7 +490,7 @@ async fn an_upload_whose_connection_breaks_goes_on_where_it_stopped() {
     assert_eq!((line.participants, line.rejected, line.bytes_up), (1, 0, LONG as u64 * 4));
 }
 
-/// Counts the files in a folder that this process has open, also those without a name.
+/// Counts this process's open files in a folder, including unlinked ones.
 fn open_files_in(folder: &Path) -> usize {
     let open = fs::read_dir("/proc/self/fd").expect("Linux lists them");
     let paths = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());

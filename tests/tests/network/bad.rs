@@ -1,4 +1,4 @@
-//! Peers whose fault is time: on a virtual clock, minutes of their silence cost nothing.
+//! Tests silent and slow workers. On a virtual clock, minutes of waiting take no real time.
 
 use crate::scene::{OPERATOR, Outcome, Seen, Shared, operate, plain, plain_url, serve, work, worker_config};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ const ROUNDS: usize = 4;
 /// Four megabytes: sixteen chunks.
 const LENGTH: usize = 1_000_000;
 
-/// Two honest workers, and one more that does `harm`; the run must finish.
+/// Runs two honest workers and one that executes `harm`. The run must finish.
 fn beside<F>(config: coordinator::Config, cohort: &str, harm: impl Fn() -> F + 'static) -> Outcome
 where
     F: Future<Output = ()> + 'static,
@@ -65,7 +65,7 @@ async fn join() -> Peer {
 #[test]
 fn a_worker_that_never_answers_is_named_and_not_waited_for() {
     let outcome = beside(coordinator::Config::default(), "deadline_s=60\n", || async {
-        // Its heartbeats go on; it reads its orders and does nothing.
+        // The worker keeps sending heartbeats but ignores its assignments.
         let mut peer = join().await;
         while peer.next().await.is_ok() {}
     });
@@ -126,7 +126,7 @@ async fn trickle(verdicts: Arc<Mutex<Vec<Judged>>>, bytes: usize, pause: Duratio
     }
 }
 
-/// One place for payloads, which the slow one may have taken first.
+/// Allows only one upload at a time, so that the slow worker can occupy the slot.
 fn narrow() -> coordinator::Config {
     coordinator::Config { uploads_in_flight: 1, upload_memory_mib: 0, ..coordinator::Config::default() }
 }
@@ -140,7 +140,7 @@ fn too_slow(outcome: &Outcome) -> usize {
 fn a_slow_loris_loses_its_place() {
     let verdicts = Arc::default();
     let kept = Arc::clone(&verdicts);
-    // A byte now and then: never silent for as long as a stalled transfer.
+    // Send a few bytes at a time, just often enough to avoid the stall timeout.
     let harm = move || trickle(Arc::clone(&kept), 4, Duration::from_secs(15));
     let outcome = beside(narrow(), "deadline_s=600\n", harm);
     assert!(too_slow(&outcome) > 0, "{:#?}", outcome.events);
@@ -153,7 +153,8 @@ fn a_slow_loris_loses_its_place() {
 
 #[test]
 fn who_is_slow_while_others_wait_must_hurry() {
-    // A chunk every 15 s would be fast enough if nobody waited for the place; four minutes for the whole.
+    // One chunk every 15 s takes four minutes in total, which would be allowed if no other upload were
+    // waiting.
     let harm = || trickle(Arc::default(), 256 * 1024, Duration::from_secs(15));
     let outcome = beside(narrow(), "deadline_s=200\n", harm);
     assert!(too_slow(&outcome) > 0, "{:#?}", outcome.events);

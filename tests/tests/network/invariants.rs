@@ -1,10 +1,10 @@
-//! Invariants of every scene, seen from outside: by the event log and the metrics alone.
+//! Invariants of every scenario, checked from the event log and the metrics alone.
 
 use crate::scene::Outcome;
 use proto::event::RunEvent;
 use std::collections::BTreeSet;
 
-/// Rounds are committed in order, each once, and all of them.
+/// Checks that every round is committed exactly once, in order.
 pub(crate) fn monotone(outcome: &Outcome) -> Result<(), String> {
     let committed = outcome.events.iter().filter_map(|event| match event {
         RunEvent::RoundCommitted { round, .. } => Some(*round),
@@ -21,20 +21,20 @@ pub(crate) fn monotone(outcome: &Outcome) -> Result<(), String> {
     }
 }
 
-/// Between two openings of a round an update of each worker is counted at most once, and what was
-/// counted is what was committed.
+/// Checks that each worker's update is accepted at most once per attempt at a round, and that the commit
+/// matches the accepted updates.
 pub(crate) fn once(outcome: &Outcome) -> Result<(), String> {
     let mut counted: BTreeSet<(u64, &str)> = BTreeSet::new();
     for event in &outcome.events {
         match event {
-            // A coordinator that starts again begins its round again, with nothing counted.
+            // A restarted coordinator reopens its round with no accepted updates.
             RunEvent::Resumed { .. } => counted.clear(),
             RunEvent::UpdateApplied { round, worker, .. } if !counted.insert((*round, worker)) => {
                 return Err(format!("once: {worker} was counted twice in round {round}"));
             }
             RunEvent::RoundCommitted { round, participants, .. } => {
                 let of_round = counted.iter().filter(|(counted, _)| counted == round).count();
-                // A commit whose announcement a crash swallowed is announced after the restart.
+                // If a crash interrupted a commit's announcement, it is announced after the restart.
                 if of_round != *participants && of_round != 0 {
                     return Err(format!("once: {of_round} counted, {participants} committed in {round}"));
                 }
@@ -45,10 +45,10 @@ pub(crate) fn once(outcome: &Outcome) -> Result<(), String> {
     Ok(())
 }
 
-/// Why an update is not counted whose worker did nothing wrong.
+/// Rejection reasons that are not the worker's fault.
 const LATE: [&str; 2] = ["stale round", "not assigned"];
 
-/// No honest worker is found at fault, and nothing is refused but for being late.
+/// Checks that no honest worker is blamed and that updates are rejected only for being late.
 pub(crate) fn no_fault(outcome: &Outcome) -> Result<(), String> {
     for event in &outcome.events {
         let fault = match event {
@@ -63,7 +63,7 @@ pub(crate) fn no_fault(outcome: &Outcome) -> Result<(), String> {
     Ok(())
 }
 
-/// Faults leave no trace in the models of a run whose rounds wait for everybody.
+/// Checks that faults do not change the models of a run whose rounds wait for every worker.
 pub(crate) fn undisturbed(outcome: &Outcome, calm: &Outcome) -> Result<(), String> {
     for (ours, theirs) in outcome.metrics.iter().zip(&calm.metrics) {
         if ours.model_digest != theirs.model_digest {

@@ -1,16 +1,17 @@
-//! Ring 2: the real coordinator service and the real worker driver (tonic servers and clients, codecs,
-//! tower layers, deadlines, TLS) on a simulated network, under faults that a seed draws. While there are
-//! faults nothing wrong may happen; when they are over, the run must finish within a bound.
+//! Runs the real coordinator service and worker driver (tonic, codecs, tower layers, timeouts and TLS) on a
+//! simulated network with seeded faults. Invariants must hold during the faults, and the run must finish
+//! within a bound after they end.
 //!
-//! What is deterministic: the faults and their times; message latencies and the order of hosts, both
-//! drawn from the seed; every timer, since each host's clock is virtual and stands still while a blocking
-//! thread of that host (fold, commit, training) works. What is not: two blocking threads of one host may
-//! end in either order; TLS draws its own randomness; tokio's `select!` without `biased` (none of ours)
-//! and h2's clock for reset streams are the process's own. So a seed that fails is likely, not certain, to
-//! fail again, and what is compared between runs are committed facts: the models.
+//! The seed determines the faults, the message latencies and the order in which hosts run. Timers are
+//! deterministic too, because a host's virtual clock stands still while one of its blocking threads
+//! (aggregation, commit, training) works.
 //!
-//! The files are real ones, in memory where the machine has a place for that, and a crash ends a process between two of its steps, with everything written:
-//! torn writes are the business of the store's tests and of ring 3.
+//! Some things are not deterministic: the order in which two blocking threads of a host finish, the
+//! randomness of TLS, unbiased `select!` in dependencies, and h2's clock for reset streams. A failing seed is
+//! therefore likely, but not certain, to fail again, and runs are compared only by their committed models.
+//!
+//! Files are real, and in memory where possible. A crash stops a process between two steps with all writes
+//! complete. Torn writes are covered by the store's tests and by the process tests in `cli/tests`.
 
 #![allow(clippy::unwrap_used, reason = "a test may fail by a panic")]
 
@@ -25,7 +26,7 @@ use scene::{Outcome, play};
 use schedule::{Fault, Pace, Schedule};
 use std::collections::BTreeSet;
 
-/// Seeds of each pace.
+/// Number of seeds for each round policy.
 const SEEDS: u64 = 10;
 
 fn sound(schedule: &Schedule) -> Outcome {
@@ -38,7 +39,8 @@ fn sound(schedule: &Schedule) -> Outcome {
     outcome
 }
 
-/// Plays every seed of a pace; the kinds of faults that were met.
+/// Runs every seed for one round policy, checks the invariants, and returns the schedules with their
+/// outcomes.
 fn survives(pace: Pace) -> Vec<(Schedule, Outcome)> {
     let all = (0..SEEDS).map(|seed| Schedule::of(seed, pace));
     let all: Vec<_> = all.map(|schedule| (schedule.clone(), sound(&schedule))).collect();
@@ -72,7 +74,7 @@ fn a_seed_gives_the_same_models_again() {
     let schedule = Schedule::of(4, Pace::Everybody);
     let (first, second) = (sound(&schedule), sound(&schedule));
     assert_eq!(invariants::undisturbed(&second, &first), Ok(()));
-    // Likely, not promised; see above.
+    // Identical logs are likely but not guaranteed. See the module documentation.
     let differ = first.events.iter().zip(&second.events).position(|(first, second)| first != second);
     println!("the logs are the same up to event {differ:?} of {}", first.events.len());
     if let Some(at) = differ {

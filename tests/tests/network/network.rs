@@ -1,4 +1,4 @@
-//! The simulated network behind the two seams: where the coordinator accepts and where a worker dials.
+//! Implements the `Listen` and `Dial` traits for the simulated network.
 
 use coordinator::Listen;
 use futures::future::BoxFuture;
@@ -6,19 +6,19 @@ use identity::{Dial, Socket};
 use std::{io, net::SocketAddr};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// Address on which the coordinator listens in every scene.
+/// The coordinator's port in every scenario.
 pub(crate) const PORT: u16 = 7077;
 
 /// A listening socket of a simulated host.
 pub(crate) struct Port(TcpListener);
 
 impl Port {
-    /// Bound on all addresses of the host that asks.
+    /// Binds the coordinator's port on all addresses of the calling host.
     pub(crate) async fn bind() -> io::Result<Self> {
         Self::bind_at(PORT).await
     }
 
-    /// The same at another port.
+    /// Binds `port` on all addresses of the calling host.
     pub(crate) async fn bind_at(port: u16) -> io::Result<Self> {
         TcpListener::bind(("0.0.0.0", port)).await.map(Self)
     }
@@ -32,7 +32,7 @@ impl Listen for Port {
     }
 }
 
-/// Sockets of the simulated host that asks.
+/// Opens sockets from the calling simulated host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cable;
 

@@ -1,4 +1,4 @@
-//! One scene: a coordinator, workers and an operator on a simulated network, driven to the run's end.
+//! Runs one scenario with a coordinator, workers and an operator on a simulated network.
 
 use crate::{
     network::{Cable, PORT, Port},
@@ -24,15 +24,15 @@ use worker::access::Route;
 
 pub(crate) const COORDINATOR: &str = "coordinator";
 pub(crate) const OPERATOR: &str = "operator";
-/// Hosts run so long before the network moves again.
+/// Duration of one simulation step.
 const TICK: Duration = Duration::from_millis(2);
-/// A message takes between these, mostly little.
+/// Range of message latencies. Most are near the lower end.
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(40));
 const SLOW: Duration = Duration::from_millis(1_500);
-/// A run must have finished so long after the last fault: the longest backoff (10 s), a transfer that is
-/// found stalled (20 s) and the rounds that are left.
+/// Time after the last fault by which the run must finish. It allows for the longest backoff (10 s), a stall
+/// timeout (20 s) and the remaining rounds.
 const BOUND_MS: u64 = 90_000;
-/// No scene lasts longer.
+/// Maximum virtual duration of a scenario.
 const END: Duration = Duration::from_mins(10);
 
 /// Events that the operator saw.
@@ -46,7 +46,7 @@ pub(crate) struct Outcome {
     pub(crate) seconds: f64,
 }
 
-/// The same while it is seen.
+/// The operator's observations while the scenario is running.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) run: Option<String>,
@@ -56,10 +56,10 @@ pub(crate) struct Seen {
 
 pub(crate) type Shared = Arc<Mutex<Seen>>;
 
-/// Plays a scene to the run's end.
+/// Runs a scenario until the run ends.
 ///
 /// # Errors
-/// Why it did not come to it, with the schedule and the last events.
+/// Explains why the run did not finish, and includes the schedule and the last events.
 pub(crate) fn play(schedule: &Schedule) -> Result<Outcome, String> {
     let dir = memory_dir();
     let seen = Shared::default();
@@ -129,7 +129,7 @@ fn break_(sim: &mut Sim<'_>, Step { worker, fault, .. }: Step) {
     }
 }
 
-/// Ends a fault; false, since it need not be kept.
+/// Ends a fault. Always returns false, so that the caller removes it from the active faults.
 fn mend(sim: &mut Sim<'_>, Step { worker, fault, .. }: Step) -> bool {
     let worker = name(worker);
     match fault {
@@ -144,7 +144,7 @@ fn mend(sim: &mut Sim<'_>, Step { worker, fault, .. }: Step) -> bool {
     false
 }
 
-/// Starts all who take part, with their certificates if there is TLS.
+/// Starts all hosts, and issues their certificates if TLS is enabled.
 fn people(sim: &mut Sim<'_>, dir: &TempDir, schedule: &Schedule, seen: &Shared) -> Result<(), String> {
     let root = dir.path().to_owned();
     let mut config =
@@ -173,7 +173,7 @@ fn people(sim: &mut Sim<'_>, dir: &TempDir, schedule: &Schedule, seen: &Shared) 
     Ok(())
 }
 
-/// A coordinator, as a host that may crash.
+/// Starts a coordinator as a simulated host.
 pub(crate) fn serve(sim: &mut Sim<'_>, config: coordinator::Config) {
     sim.host(COORDINATOR, move || {
         let config = config.clone();
@@ -184,7 +184,7 @@ pub(crate) fn serve(sim: &mut Sim<'_>, config: coordinator::Config) {
     });
 }
 
-/// The configuration of a worker that trains a toy.
+/// Returns the configuration of a worker with a stub trainer.
 pub(crate) fn worker_config(root: &Path, name: &str, url: &str) -> worker::Config {
     let mut config = worker::Config::new(name.parse().expect("a worker's name"));
     url.clone_into(&mut config.coordinator);
@@ -194,7 +194,7 @@ pub(crate) fn worker_config(root: &Path, name: &str, url: &str) -> worker::Confi
     config
 }
 
-/// A worker, as a host that may crash.
+/// Starts a worker as a simulated host.
 pub(crate) fn work(sim: &mut Sim<'_>, config: worker::Config) {
     sim.host(config.name.to_string(), move || {
         let config = config.clone();
@@ -205,12 +205,12 @@ pub(crate) fn work(sim: &mut Sim<'_>, config: worker::Config) {
     });
 }
 
-/// Address of the coordinator that serves in clear.
+/// Returns the coordinator's plaintext URL.
 pub(crate) fn plain_url() -> String {
     format!("http://{COORDINATOR}:{PORT}")
 }
 
-/// A way to it.
+/// Returns a plaintext route to the coordinator.
 pub(crate) fn plain() -> Route {
     Route::plain(&plain_url(), Arc::new(Cable))
 }
@@ -230,7 +230,7 @@ fn authority(root: &Path, config: &mut coordinator::Config) -> Result<Authority,
     Ok(authority)
 }
 
-/// Submits, and follows the run to its end over every restart of the coordinator.
+/// Submits a run and follows it to its end, across coordinator restarts.
 pub(crate) async fn operate(route: Route, spec: String, seen: Shared) -> turmoil::Result {
     let channel = route.endpoint()?.connect_with_connector_lazy(route.connector());
     let mut operator = Operator::over(channel);

@@ -1,36 +1,37 @@
-//! Faults of a scene, drawn from its seed: data, so that it can be printed and played again.
+//! Seeded fault schedules for a coordinator and its workers. A schedule is plain data, so it can be printed
+//! and replayed.
 
 use algorithms::seed;
 use std::fmt;
 
-/// Workers of every scene.
+/// Number of workers in every scenario.
 pub(crate) const WORKERS: usize = 3;
-/// Faults begin before this moment; those that last end a few seconds later.
+/// All faults start before this time and end at most a few seconds later.
 const SAFETY_MS: u64 = 20_000;
 
-/// Demands of a run on its rounds.
+/// Whether rounds wait for late workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// Every round waits for everybody: whatever happens, the models are those of a calm run.
+    /// Every round waits for all workers, so the models must match a fault-free run.
     Everybody,
-    /// Rounds close without those who are late.
+    /// Rounds close without late workers.
     Impatient,
 }
 
 /// One kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
-    /// Nothing passes between a worker and the coordinator.
+    /// All traffic between a worker and the coordinator is dropped.
     Partition,
-    /// Nothing passes from the worker.
+    /// Traffic from the worker is dropped.
     Mute,
-    /// Nothing passes to the worker.
+    /// Traffic to the worker is dropped.
     Deaf,
     /// Messages wait until the fault is over.
     Hold,
     /// Every message may take up to 1.5 s.
     Slow,
-    /// The worker is gone, and starts again when the fault is over.
+    /// The worker crashes, and restarts when the fault ends.
     Crash,
     /// The same as `Crash`, for the coordinator.
     CoordinatorCrash,
@@ -39,11 +40,11 @@ pub(crate) enum Fault {
 /// A fault with its time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Step {
-    /// Virtual milliseconds after the run was submitted.
+    /// Start time, in virtual milliseconds after the run was submitted.
     pub(crate) from: u64,
-    /// When it is over.
+    /// End time, on the same clock.
     pub(crate) until: u64,
-    /// The worker; nothing for [`Fault::CoordinatorCrash`].
+    /// The affected worker. Unused for [`Fault::CoordinatorCrash`].
     pub(crate) worker: usize,
     /// The fault.
     pub(crate) fault: Fault,
@@ -57,13 +58,13 @@ impl fmt::Display for Step {
     }
 }
 
-/// A scene: everything that differs between two of them.
+/// The parameters and faults that define one scenario.
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule {
     pub(crate) seed: u64,
     pub(crate) pace: Pace,
     pub(crate) algorithm: &'static str,
-    /// Mutual TLS, as deployments have it; its handshakes have randomness of their own.
+    /// Whether to use mutual TLS, as deployments do. Its handshakes use unseeded randomness.
     pub(crate) tls: bool,
     pub(crate) steps: Vec<Step>,
 }
@@ -81,13 +82,14 @@ impl Dice {
 }
 
 impl Schedule {
-    /// The scene of a seed.
+    /// Generates the schedule for a seed.
     pub(crate) fn of(seed: u64, pace: Pace) -> Self {
         let algorithm = ["scaffold", "feddyn", "fedavg"][(seed / 2 % 3) as usize];
         let mut steps = Vec::new();
         for worker in 0..WORKERS {
             let mut dice = Dice { key: seed::derive(seed, "faults", &[worker as u64]), draws: 0 };
-            // One after the other: the network knows one fault of a link at a time.
+            // A worker's faults do not overlap, because the simulated network supports one fault per link at
+            // a time.
             let mut from = dice.below(300, 6_000);
             while from < SAFETY_MS {
                 const KINDS: [Fault; 6] =
@@ -109,12 +111,12 @@ impl Schedule {
         Self { seed, pace, algorithm, tls: seed % 2 == 1, steps }
     }
 
-    /// The same run undisturbed.
+    /// Returns the same schedule without faults.
     pub(crate) fn calm(&self) -> Self {
         Self { steps: Vec::new(), ..self.clone() }
     }
 
-    /// When the last fault is over.
+    /// Returns the time at which the last fault ends.
     pub(crate) fn healed(&self) -> u64 {
         self.steps.iter().map(|step| step.until).max().unwrap_or(0)
     }

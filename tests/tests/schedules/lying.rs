@@ -1,8 +1,8 @@
-//! A coordinator that lies to the workers of secure rounds never gets a sum of few updates, and no second one.
+//! Tests that a malicious coordinator can neither unmask a sum of too few updates nor unmask a round twice.
 
 use starling_tests::schedules::lying::{TRICKS, Trick};
 
-/// Seeds of each trick.
+/// Number of seeds per attack.
 const SEEDS: u64 = 6;
 
 fn trick(name: &str) -> &'static Trick {

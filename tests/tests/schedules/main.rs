@@ -1,5 +1,5 @@
-//! Seeded fault schedules against the real machines, over every rule whose workers keep state, and
-//! proof that the invariants can fail.
+//! Runs seeded fault schedules against the real state machines, for every algorithm with client state.
+//! Planted defects confirm that the invariants can fail.
 
 mod lying;
 mod registry;
@@ -9,7 +9,7 @@ use starling_tests::schedules::{
     Faults, Incidents, PROFILES, Profile, Report, Schedule, TRAPS, Vice, invariants, run, spring, stateful,
 };
 
-/// Seeds of each profile, spread over the rules.
+/// Number of seeds per profile, spread over the algorithms.
 const SEEDS: u64 = 240;
 
 fn profile(name: &str) -> &'static Profile {
@@ -22,7 +22,7 @@ fn sound(schedule: &Schedule) -> Report {
     report
 }
 
-/// Runs the seeds of one profile; what went wrong on the way, for asking whether anything did.
+/// Runs all seeds of a profile and returns the fault counts, so that tests can check that faults occurred.
 fn survives(name: &str) -> Incidents {
     let (mut total, rules) = (Incidents::default(), stateful());
     for seed in 0..SEEDS {
@@ -145,7 +145,7 @@ fn faults_leave_no_trace_in_the_model() {
 
 #[test]
 fn a_missing_worker_leaves_a_trace() {
-    // The check above is not blind: noise in training, or a worker less, is another model.
+    // Confirm that the comparison is sensitive: training noise or a missing worker must change the model.
     let schedule = Schedule { faults: Faults::CALM, ..profile("full").schedule("scaffold", 3) };
     let calm = sound(&schedule);
     let noisy = sound(&Schedule { noise: 1e-3, ..schedule.clone() });
@@ -169,7 +169,7 @@ fn equal_seeds_give_equal_bytes() {
 
 #[test]
 fn deliberate_defects_are_caught() {
-    // Rules whose server mirrors all that workers keep: there a lost or doubled state shows as such.
+    // These algorithms mirror all client state on the server, which exposes a lost or duplicated state.
     for trap in TRAPS {
         for algorithm in ["scaffold", "feddyn"] {
             let found = spring(trap, algorithm);

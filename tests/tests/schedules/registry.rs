@@ -1,6 +1,6 @@
-//! Every algorithm of the registry under faults: a new file is tested without being named. Whatever a
-//! rule declares of itself (client state, mirrored and recalled vectors, uploads of several lengths) has
-//! to survive crashes, retries and losses on both sides.
+//! Runs every registered algorithm under faults, so new algorithms are covered automatically. Everything that
+//! an algorithm declares (client state, mirrored and recalled vectors, uploads of different lengths) must
+//! survive crashes, retries and lost messages.
 
 use algorithms::rules::RULES;
 use starling_tests::schedules::{Faults, Profile, Report, Schedule, invariants, run};

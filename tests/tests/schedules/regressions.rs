@@ -1,5 +1,5 @@
-//! Seeds that once failed: each is named after the defect that it showed, and must never fail again.
-//! A failing seed of `main.rs` or of the soak comes here when its defect is mended.
+//! Regression tests for seeds that once failed. After fixing a defect found by `main.rs` or the soak test,
+//! add its seed here.
 
 use starling_tests::schedules::{Profile, run};
 

@@ -1,7 +1,8 @@
-//! Checks that the compiler and clippy do not make: who depends on whom, what a pure crate may name, how
-//! long a file is, that it says why it exists. Each check is a function from the tracked files to a
-//! list of complaints, with samples that it must catch, since a check that cannot fail is worse than
-//! none: one believes it.
+//! Repository checks that the compiler and clippy do not cover, such as crate layering, purity, file length
+//! and file headers.
+//!
+//! Each check maps the tracked files to a list of problems. It comes with samples that it must catch, because
+//! a check that cannot fail gives false confidence.
 
 use std::{
     cmp::Reverse,
@@ -11,7 +12,7 @@ use std::{
     process::Command,
 };
 
-/// Its samples of bad code are not bad code.
+/// This file, which is exempt from some checks because it contains samples of bad code.
 const THIS: &str = "tests/tests/tidy/main.rs";
 
 struct File {
@@ -19,12 +20,12 @@ struct File {
     text: String,
 }
 
-/// One rule of the house.
+/// One repository check and its test samples.
 struct Check {
     find: fn(&[File]) -> Vec<String>,
-    /// Path and text: each must be caught.
+    /// Paths and contents that the check must reject.
     bad: &'static [(&'static str, &'static str)],
-    /// Must pass.
+    /// Paths and contents that the check must accept.
     good: &'static [(&'static str, &'static str)],
 }
 
@@ -279,7 +280,7 @@ fn tracked_files() -> Vec<File> {
         || walk(root, root),
         |out| String::from_utf8_lossy(&out.stdout).split_terminator('\0').map(str::to_owned).collect(),
     );
-    // A file that cannot be read as text is deleted or binary: nothing to check.
+    // Skip deleted and binary files.
     let read = |path: String| fs::read_to_string(root.join(&path)).ok().map(|text| File { path, text });
     paths.into_iter().filter_map(read).collect()
 }
@@ -298,7 +299,7 @@ fn walk(root: &Path, folder: &Path) -> Vec<String> {
     paths
 }
 
-/// Complaints about lines, as `path:line: what`.
+/// Applies `complain` to each line of the matching files, and formats the results as `path:line: problem`.
 fn lines(files: &[File], applies: fn(&str) -> bool, complain: fn(&str) -> Option<String>) -> Vec<String> {
     let mut complaints = Vec::new();
     for file in files.iter().filter(|file| applies(&file.path)) {
@@ -322,12 +323,12 @@ fn is_rust(path: &str) -> bool {
     extension(path) == Some("rs")
 }
 
-/// A line without its comment.
+/// Strips the trailing comment from a line.
 fn code(line: &str) -> &str {
     line.split_once("//").map_or(line, |(code, _)| code)
 }
 
-/// Whether `needle` stands in `line` as a whole: not as a part of a longer name.
+/// Returns whether `line` contains `needle` other than as part of a longer identifier.
 fn names(line: &str, needle: &str) -> bool {
     let part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     line.match_indices(needle).any(|(at, _)| {
@@ -341,7 +342,7 @@ fn names(line: &str, needle: &str) -> bool {
 
 const PURE: &[&str] = &["simd", "keystream", "algorithms", "gossip", "masks", "privacy"];
 
-/// The crates of ours that each crate may depend on.
+/// Returns the workspace crates that `krate` may depend on.
 fn allowed(krate: &str) -> Option<Vec<&'static str>> {
     let layers: &[&[&str]] = &[
         &["simd", "keystream"],
@@ -370,7 +371,7 @@ fn manifests(files: &[File]) -> impl Iterator<Item = (&str, toml::Table)> {
     })
 }
 
-/// Names of all packages that a manifest asks for, renamed or not, for any target.
+/// Returns the real names of all packages that a manifest depends on, for any target.
 fn dependencies(manifest: &toml::Table) -> Vec<String> {
     let mut found = Vec::new();
     for (key, value) in manifest {
@@ -388,8 +389,8 @@ fn dependencies(manifest: &toml::Table) -> Vec<String> {
 }
 
 fn dependency_direction(files: &[File]) -> Vec<String> {
-    // Those for which only some crates answer, and those that a pure crate must not see. Candle is the reference of
-    // the engine's tests, and the adapter of `training` for models that Rust programs bring.
+    // Some dependencies are restricted to certain crates, and some are forbidden in pure crates. Candle is
+    // the reference in the engine's tests, and `training` has an adapter for custom candle models.
     let candle = ["training", "worker", "tests"].as_slice();
     let owned = BTreeMap::from([
         ("candle-core", candle),
@@ -445,7 +446,7 @@ fn lints_are_inherited(files: &[File]) -> Vec<String> {
         manifest.get("lints").and_then(|lints| lints.get("workspace")).and_then(toml::Value::as_bool)
             == Some(true)
     };
-    // A workspace of its own (fuzz/) has nothing to inherit from.
+    // A separate workspace (fuzz/) has no lints to inherit.
     let own = |manifest: &toml::Table| manifest.contains_key("workspace");
     let without = manifests(files).filter(|(_, manifest)| !inherits(manifest) && !own(manifest));
     without.map(|(krate, _)| format!("{krate}/Cargo.toml: lacks [lints] workspace = true")).collect()
@@ -454,7 +455,7 @@ fn lints_are_inherited(files: &[File]) -> Vec<String> {
 // === Sources ===
 
 fn tensors_stay_in_the_engine(files: &[File]) -> Vec<String> {
-    // The adapter for candle models is called so wherever it stands.
+    // Files named `candle.rs` belong to the candle adapter and are exempt.
     let applies = |path: &str| {
         is_rust(path)
             && !path.starts_with("crates/engine/src/")
@@ -464,7 +465,7 @@ fn tensors_stay_in_the_engine(files: &[File]) -> Vec<String> {
     lines(files, applies, |line| {
         let found = ["candle_core", "candle_nn", "candle_transformers", "cudarc"];
         let name = found.into_iter().find(|name| names(code(line), name))?;
-        Some(format!("names {name}, which belongs to engine/src/"))
+        Some(format!("uses {name}, which is allowed only in engine/src/"))
     })
 }
 
@@ -493,7 +494,7 @@ fn pure_crates_stay_pure(files: &[File]) -> Vec<String> {
         ];
         let code = code(line);
         let name = names_of.into_iter().find(|name| names(code, name))?;
-        Some(format!("names {name} in a pure crate"))
+        Some(format!("uses {name}, which is not allowed in a pure crate"))
     })
 }
 
@@ -558,7 +559,7 @@ fn files_say_why(files: &[File]) -> Vec<String> {
     files
         .iter()
         .filter(opens_badly)
-        .map(|file| format!("{}: does not open with why it exists", file.path))
+        .map(|file| format!("{}: does not start with a header comment that explains its purpose", file.path))
         .collect()
 }
 
@@ -578,7 +579,7 @@ fn files_are_short(files: &[File]) -> Vec<String> {
         files.iter().filter(|file| production(&file.path)).map(|file| (&file.path, length(&file.text)));
     measured
         .filter(|(_, n)| *n > 600)
-        .map(|(path, n)| format!("{path}: {n} production lines, at most 600"))
+        .map(|(path, n)| format!("{path}: {n} lines of non-test code, but the limit is 600"))
         .collect()
 }
 
@@ -596,7 +597,7 @@ fn methods_stay_together(files: &[File]) -> Vec<String> {
     }
     let mut types: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for file in files.iter().filter(counts) {
-        // Blocks of test modules are indented, and so are not found.
+        // `impl` blocks in test modules are indented, so they do not match.
         let starts =
             file.text.match_indices("impl").filter(|(at, _)| *at == 0 || file.text[..*at].ends_with('\n'));
         for name in starts.filter_map(|(at, word)| inherent_type(&file.text[at + word.len()..])) {
@@ -606,22 +607,25 @@ fn methods_stay_together(files: &[File]) -> Vec<String> {
     }
     let spread = types.into_iter().filter(|(_, paths)| paths.len() > 2);
     spread
-        .map(|((home, name), paths)| format!("{home}: `impl {name}` stands in {paths:?}, at most two files"))
+        .map(|((home, name), paths)| {
+            format!("{home}: `impl {name}` is spread over {paths:?}, but the limit is two files")
+        })
         .collect()
 }
 
-/// The name that a text begins with.
+/// Returns the identifier at the start of `text`.
 fn identifier(text: &str) -> &str {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
-/// The struct or enum that a line defines at the top of its module.
+/// Returns the name of the top-level struct or enum that a line defines.
 fn defined_type(line: &str) -> Option<&str> {
     let (before, rest) = line.split_once("struct ").or_else(|| line.split_once("enum "))?;
     (before.is_empty() || before.starts_with("pub")).then(|| identifier(rest))
 }
 
-/// The type of the block that follows the word `impl`; `None` if it implements a trait.
+/// Returns the type of an inherent `impl`, given the text after the keyword. Returns `None` for a trait
+/// implementation.
 fn inherent_type(block: &str) -> Option<&str> {
     let header = block.split('{').next()?.split("\nwhere").next()?;
     let mut depth = 0;
@@ -638,7 +642,8 @@ fn inherent_type(block: &str) -> Option<&str> {
     (!names(named, "for")).then(|| identifier(path.rsplit("::").next().unwrap_or(path)))
 }
 
-/// The definition in the same crate whose module is nearest to a file's; the crate if it has none, as for generated types.
+/// Returns the definition in the same crate whose module is nearest to `path`. Falls back to the crate, as
+/// for generated types.
 fn nearest_definition<'a>(path: &'a str, definitions: &[&'a str]) -> &'a str {
     let module = |path: &'a str| {
         without_crates(path)
@@ -652,7 +657,7 @@ fn nearest_definition<'a>(path: &'a str, definitions: &[&'a str]) -> &'a str {
     nearest.unwrap_or_else(|| without_crates(path).split('/').next().unwrap_or(path))
 }
 
-/// A tuple among a function's parameters is a struct that has no name yet.
+/// Rejects tuple patterns in function parameters, which should be a named struct or separate parameters.
 fn parameters_have_names(files: &[File]) -> Vec<String> {
     let mut complaints = Vec::new();
     for file in files.iter().filter(|file| is_rust(&file.path) && file.path != THIS) {
@@ -666,14 +671,17 @@ fn parameters_have_names(files: &[File]) -> Vec<String> {
                 && !name.is_empty()
                 && parameters(rest).iter().any(|one| one.starts_with('(') && !one.starts_with("()"))
             {
-                complaints.push(format!("{}: `{name}` takes a tuple apart among its parameters", file.path));
+                complaints.push(format!(
+                    "{}: `{name}` destructures a tuple parameter; use a struct instead",
+                    file.path
+                ));
             }
         }
     }
     complaints
 }
 
-/// The parameters behind a function's name, without blanks at their ends.
+/// Returns the trimmed parameters of a function signature.
 fn parameters(signature: &str) -> Vec<&str> {
     let (mut depth, mut angles, mut start, mut found) = (0, 0, None, Vec::new());
     for (at, c) in signature.char_indices() {
@@ -770,7 +778,7 @@ fn no_secrets(files: &[File]) -> Vec<String> {
             let key = key.trim().trim_matches('"').rsplit(['_', '-', '.', ' ']).next()?.to_ascii_lowercase();
             let value = value.trim().trim_matches(['"', '\'']);
             let secret = ["password", "passwd", "passphrase", "secret", "token"].contains(&key.as_str());
-            // A variable, or the path of a file that is mounted.
+            // Variables and paths of mounted files are not literal secrets.
             let literal = !value.is_empty() && !value.starts_with(['$', '/', '#', '{', '[']);
             (secret && literal).then(|| format!("`{key}` has a literal value"))
         },
@@ -794,14 +802,16 @@ fn unsafe_code_is_in_the_kernels(files: &[File]) -> Vec<String> {
             let reasoned = attribute.split(']').next().is_some_and(|rest| rest.contains("reason = "));
             if !kernels || !reasoned {
                 let path = &file.path;
-                complaints.push(format!("{path}: unsafe code belongs into a kernel, with a reason"));
+                complaints
+                    .push(format!("{path}: unsafe code is allowed only in kernels, with a stated reason"));
             }
         }
     }
     complaints
 }
 
-/// An unbiased `select!` draws from a generator that no seed reaches: a run could not be replayed.
+/// Requires `biased;`, because an unbiased `select!` uses unseeded randomness and would prevent replaying a
+/// run.
 fn selects_are_biased(files: &[File]) -> Vec<String> {
     let unbiased = |file: &&File| {
         let arms = file.text.split("select! {").skip(1);

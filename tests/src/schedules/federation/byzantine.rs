@@ -1,5 +1,5 @@
-//! Workers that mean harm: what they send in the place of an upload. Their sessions are proper ones,
-//! and what they know is what an honest worker knows.
+//! The faulty uploads of Byzantine workers. Their sessions are valid, and they know no more than an honest
+//! worker.
 
 use super::{
     network::{Parcel, Upload},
@@ -9,7 +9,7 @@ use crate::schedules::Vice;
 use proto::digest::Digest;
 use worker::session::JobId;
 
-/// Verdicts on what is sent beside the job's upload concern no job.
+/// Job id for extra uploads, whose verdicts belong to no job.
 const NO_JOB: JobId = JobId(u64::MAX);
 /// Copies in a flood.
 const FLOOD: u32 = 20;
@@ -18,7 +18,7 @@ const FLOOD: u32 = 20;
 #[derive(Debug)]
 pub(super) struct Saboteur {
     worker: usize,
-    /// Earlier uploads, of a worker that replays them.
+    /// Earlier uploads, kept for replaying.
     sent: Vec<Upload>,
 }
 
@@ -27,7 +27,8 @@ impl Saboteur {
         Self { worker, sent: Vec::new() }
     }
 
-    /// Sends what a vice makes of an upload; `offers` counts how often the job has offered.
+    /// Sends `upload`, corrupted according to `vice`. `offers` is the number of attempts that the job has
+    /// made.
     pub(super) fn misbehave(
         &mut self,
         world: &mut World,
@@ -45,7 +46,8 @@ impl Saboteur {
                 }
             }
             Vice::Replay => {
-                // Earlier rounds only: of two honest uploads for one round, which counts is no harm.
+                // Replay only earlier rounds. Accepting either of two honest uploads for the same round is
+                // harmless.
                 let round = upload.header.round;
                 for old in self.sent.iter().filter(|old| old.header.round < round) {
                     world.send_from(self.worker, &beside(old));
@@ -62,7 +64,7 @@ impl Saboteur {
     }
 }
 
-/// Makes an upload that must be rejected.
+/// Corrupts an upload so that it must be rejected.
 fn spoil(vice: Vice, upload: &mut Upload) {
     let Upload { header, values } = upload;
     match vice {

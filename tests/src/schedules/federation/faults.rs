@@ -1,5 +1,5 @@
-//! Deaths and repairs. Each kind of fault comes as a Poisson process until the schedule says stop; a
-//! dead process comes back by itself, a partition heals, a disk is mended.
+//! Injects faults and recovers from them. Each kind of fault is a Poisson process that runs until the
+//! schedule's end time. Crashed processes restart, and partitions and disk failures end, on their own.
 
 use super::{
     Federation, Happening,
@@ -11,7 +11,7 @@ use crate::schedules::Millis;
 use coordinator::machine::{Command, Event};
 use worker::client_state::Durable;
 
-/// Something goes wrong, or is mended.
+/// A fault, or a recovery from one.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
     Cut(usize),
@@ -26,21 +26,21 @@ pub(super) enum Fault {
     CoordinatorBack,
     StoreFailure,
     SyncFailure,
-    /// The coordinator's store is copied, to be put back later.
+    /// The coordinator's store is backed up, to be restored later.
     Backup,
     Restore,
     Pause,
     Resume,
 }
 
-/// A copy that is put back is so old at most.
+/// Maximum age of a backup when it is restored.
 const BACKUP: Millis = 30_000;
-/// A pause lasts so long at most.
+/// Maximum duration of a pause.
 const PAUSE: Millis = 6_000;
-/// The coordinator dies after so many of its next actions at most.
+/// Maximum number of actions that the coordinator performs before a delayed crash.
 const FUSE: Millis = 12;
 
-/// Plans the next fault of that kind, unless faults have stopped by then.
+/// Schedules the next fault of this kind, unless faults will have stopped by then.
 fn plan(world: &mut World, fault: Fault) {
     let faults = &world.schedule.faults;
     let rate = match fault {
@@ -65,7 +65,7 @@ fn plan(world: &mut World, fault: Fault) {
     }
 }
 
-/// Draws when a failure that begins now is mended: at the latest when all faults stop.
+/// Samples the time at which a failure that starts now ends, no later than the end of all faults.
 fn mended(world: &mut World) -> Millis {
     let most = world.schedule.faults.down_ms;
     (world.now + world.dice.between(50, most)).min(world.schedule.faults.until)
@@ -91,7 +91,7 @@ fn partition(world: &mut World) {
 }
 
 impl Worker {
-    /// Kills the worker, which comes back after a while; one that is down already comes back once.
+    /// Crashes the worker and schedules its restart. Does nothing if it is already down.
     fn down(&mut self, world: &mut World) {
         if !self.is_up() {
             return;
@@ -110,7 +110,7 @@ impl Worker {
         world.report.incidents.disk_losses += 1;
         world.note(&format!("{}: the disk is gone", self.name));
         let lost = std::mem::take(&mut self.disk);
-        // Updates that the coordinator has counted stay counted.
+        // Keep the lost state, because the coordinator's aggregate still includes this worker's updates.
         if lost != Durable::default() {
             self.ghost = Some(lost);
             world.excused.insert(self.number);
@@ -143,7 +143,7 @@ impl Federation {
         plan(&mut self.world, Fault::Backup);
     }
 
-    /// Lets a fault happen, and plans the next one of its kind.
+    /// Injects a fault and schedules the next one of its kind.
     pub(super) fn fault(&mut self, fault: Fault) {
         let Self { world, coordinator, workers } = self;
         match fault {
@@ -156,7 +156,7 @@ impl Federation {
             Fault::Partition => partition(world),
             Fault::WorkerCrash(worker) => workers[worker].down(world),
             Fault::DiskLoss(worker) => {
-                // A run whose workers have all lost their state cannot go on, and says so.
+                // Limit disk losses, because a run fails if all workers lose their state.
                 let lost = workers.iter().filter(|worker| worker.ghost.is_some()).count();
                 if lost < workers.len() / 3 {
                     workers[worker].down(world);
@@ -167,14 +167,14 @@ impl Federation {
             Fault::Slow(worker) => workers[worker].mood = Mood::Slow,
             Fault::Stuck(worker) => workers[worker].mood = Mood::Stuck,
             Fault::WorkerBack(worker) => workers[worker].up(world),
-            // Half of the time at once, half of the time in the midst of what it does next.
+            // Crash either immediately or in the middle of the next few actions, with equal probability.
             Fault::CoordinatorCrash => {
                 if world.dice.unit() < 0.5 {
                     coordinator.down(world);
                 } else {
                     coordinator.process.fuse = Some(world.dice.between(0, FUSE));
                 }
-                // The next crash is planned when it is back.
+                // The next crash is scheduled after the restart.
                 return;
             }
             Fault::CoordinatorBack => {
@@ -200,7 +200,7 @@ impl Federation {
             }
             Fault::Restore => {
                 coordinator.restore(world);
-                // The copy may be of a pause that is over.
+                // The backup may have been taken during a pause that has since ended.
                 if coordinator.store.record.restored().paused {
                     world.after(500, Happening::Fault(Fault::Resume));
                 }
@@ -227,7 +227,7 @@ impl Federation {
         }
         world.note("the operator resumes the run");
         coordinator.machine(world, Event::Command(Command::Resume));
-        // No answer: the operator does not know, and asks again.
+        // If the coordinator did not respond, the operator retries.
         if coordinator.is_up() && !coordinator.is_stalled() {
             plan(world, Fault::Pause);
         } else {

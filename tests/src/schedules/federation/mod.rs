@@ -1,7 +1,7 @@
-//! The loop: takes the next event, lets the one whom it concerns act, checks what must hold.
+//! The simulator's event loop. It pops the next event, dispatches it and checks the invariants.
 //!
-//! A [`World`] surrounds the [`Coordinator`] and its [`Worker`]s; they act on it alone, and what they send arrives as
-//! a later event. An event for a process that died in the meantime is void: each names the life that it belongs to.
+//! The [`Coordinator`] and its [`Worker`]s interact only through the [`World`], and each message arrives as a
+//! later event. Events carry the incarnation of their process, and are ignored if it has crashed since.
 
 mod byzantine;
 mod faults;
@@ -36,7 +36,7 @@ use worker::{
 use working::{Step, Worker};
 use world::World;
 
-/// Something that may happen next.
+/// An event in the simulator's queue.
 #[derive(Debug)]
 enum Happening {
     /// A message arrives.
@@ -47,29 +47,29 @@ enum Happening {
     WorkerLost { connection: u64 },
     /// The coordinator learns that a connection broke.
     CoordinatorLost { connection: u64 },
-    /// The coordinator looks when it last heard of a session.
+    /// The coordinator checks whether a session has timed out.
     Quiet { connection: u64 },
     /// A timer of a worker's session.
     Fired { worker: usize, life: u32, token: Token },
-    /// A worker's job goes on.
+    /// A worker's job takes its next step.
     Job { worker: usize, life: u32, job: JobId, step: Step },
     /// A timer of the round machine.
     Timer { life: u32, at: Millis, token: machine::Token },
-    /// A payload is complete.
+    /// An upload's payload has been fully received.
     Payload { life: u32, call: Box<Call> },
-    /// The coordinator's disk takes a part of a commit.
+    /// One write of a commit reaches the coordinator's disk.
     Written { life: u32, commit: Box<Commit> },
-    /// The coordinator hears of it.
+    /// The coordinator learns that a commit is durable.
     Committed { life: u32, record: Box<RunRecord> },
-    /// The coordinator tries again to write.
+    /// The coordinator retries a failed write.
     Retry { life: u32 },
-    /// The fleet tells the run of a quarantine.
+    /// The fleet notifies the run that a worker is quarantined.
     Quarantine { life: u32, worker: String },
-    /// Something goes wrong, or is mended.
+    /// A fault, or a recovery from one.
     Fault(Fault),
 }
 
-/// A run under way.
+/// The state of a simulated run.
 #[derive(Debug)]
 struct Federation {
     world: World,
@@ -77,10 +77,10 @@ struct Federation {
     workers: Vec<Worker>,
 }
 
-/// Runs a schedule to its end, to its bound, or to the first violation.
+/// Runs a schedule until it finishes, exceeds its time bound or violates an invariant.
 ///
 /// # Errors
-/// If the schedule is not valid. A violated invariant is no error: the report has it.
+/// Fails if the schedule is invalid. A violated invariant is recorded in the report instead.
 pub fn run(schedule: &Schedule) -> Result<Report, ScheduleError> {
     let mut federation = Federation::new(schedule)?;
     federation.go();
@@ -186,12 +186,12 @@ impl Federation {
             Happening::Quarantine { life, worker } if life == now => {
                 coordinator.machine(world, machine::Event::Quarantine { worker, on: true });
             }
-            // A timer of a life that is over.
+            // Ignore events of an earlier incarnation.
             _ => {}
         }
     }
 
-    /// A message arrives, if both ends of its connection are still there.
+    /// Delivers a message if both ends of its connection are still alive.
     fn arrive(&mut self, connection: u64, parcel: Parcel) {
         let Self { world, coordinator, workers } = self;
         let worker = world.network.worker_of(connection).filter(|_| coordinator.is_up());
@@ -219,7 +219,7 @@ impl Federation {
         }
     }
 
-    /// Checks that both sides count the same, when a round is durable.
+    /// Checks that client and server states agree, after a round has become durable.
     fn check_balance(&mut self) {
         let Self { world, coordinator, workers } = self;
         let store = &coordinator.store;
@@ -227,7 +227,7 @@ impl Federation {
         let settled = |worker: &Worker| {
             let committed = store.counted(&worker.name);
             let own = invariants::settled(&worker.disk, committed);
-            // The states of a worker that lost its disk count for ever.
+            // The state that a worker lost with its disk remains part of the server's mean.
             let state = match &worker.ghost {
                 Some(ghost) if own.round != committed => invariants::settled(ghost, committed),
                 _ => own,

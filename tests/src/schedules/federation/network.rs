@@ -1,6 +1,6 @@
-//! The virtual network. Messages of a session keep their order, as on one HTTP/2 stream; uploads and
-//! their verdicts are calls of their own and may overtake. When a connection breaks, what was on its
-//! way is lost, and often one side does not hear of it: heartbeats have to find out.
+//! The virtual network. Session messages stay in order, as on one HTTP/2 stream. Uploads and their verdicts
+//! are separate calls and may be reordered. A broken connection loses its in-flight messages, and often one
+//! side finds out only through missing heartbeats.
 
 use super::{Happening, world::World};
 use crate::schedules::Millis;
@@ -12,28 +12,28 @@ use worker::{
     session::JobId,
 };
 
-/// An upload as it travels: whole or not at all.
+/// A simulated upload, which is delivered whole or not at all.
 #[derive(Debug, Clone)]
 pub(super) struct Upload {
     pub(super) header: UploadHeader,
-    /// The vectors end to end.
+    /// The concatenated vectors.
     pub(super) values: Vec<f32>,
 }
 
 /// A message.
 #[derive(Debug, Clone)]
 pub(super) enum Parcel {
-    /// A worker speaks in its session.
+    /// A session message from a worker.
     Said(Say),
-    /// A worker reports how far its training is.
+    /// A worker's training progress.
     Progress(u64, u64),
     /// A worker reports its evaluation of a round's model.
     Evaluated(u64, Federated),
-    /// A worker's call.
+    /// An upload call from a worker.
     Upload(JobId, Box<Upload>),
-    /// The coordinator speaks in a session.
+    /// A session message from the coordinator.
     Ordered(Command),
-    /// The answer to a call.
+    /// The verdict on an upload.
     Verdict(JobId, Decision),
 }
 
@@ -41,9 +41,9 @@ pub(super) enum Parcel {
 enum Kind {
     /// Loss breaks the connection.
     Stream,
-    /// Loss is mended by the next one.
+    /// A periodic message. The next one makes up for a loss.
     Beat,
-    /// Loss is mended by the caller.
+    /// The caller retries after a loss.
     Call,
 }
 
@@ -78,20 +78,20 @@ struct Connection {
     is_broken: bool,
     /// Whether a process that was at one of its ends has died.
     is_orphaned: bool,
-    /// Arrival of the last ordered message, up and down.
+    /// Arrival time of the last ordered message in each direction.
     last: [Millis; 2],
 }
 
-/// A worker's way to the coordinator.
+/// A worker's network link to the coordinator.
 #[derive(Debug, Clone, Default)]
 struct Line {
     /// Connection that the worker holds.
     held: Option<u64>,
-    /// End of the partition that cuts it off, up and down.
+    /// End time of the current partition in each direction.
     blocked: [Millis; 2],
 }
 
-/// Every connection that there ever was, and the line of each worker.
+/// All past and present connections, and each worker's link.
 #[derive(Debug)]
 pub(super) struct Network {
     connections: BTreeMap<u64, Connection>,
@@ -126,7 +126,7 @@ impl Network {
         self.lines[worker].blocked[direction] = until;
     }
 
-    /// A worker's process is gone; gives the connection that it held.
+    /// Handles a worker crash and returns the connection that it held.
     pub(super) fn worker_died(&mut self, worker: usize) -> Option<u64> {
         for connection in self.connections.values_mut().filter(|connection| connection.worker == worker) {
             connection.is_orphaned = true;
@@ -134,7 +134,7 @@ impl Network {
         self.lines[worker].held.take()
     }
 
-    /// The coordinator's process is gone; gives the connections that workers hold.
+    /// Handles a coordinator crash and returns the connections that workers hold.
     pub(super) fn coordinator_died(&mut self) -> Vec<u64> {
         for connection in self.connections.values_mut() {
             connection.is_orphaned = true;
@@ -152,7 +152,7 @@ impl World {
         network.lines[worker].held = Some(id);
         let connection = Connection { worker, is_broken: false, is_orphaned: false, last: [0; 2] };
         network.connections.insert(id, connection);
-        // Behind a partition nobody answers, and the session's own timer has to find out.
+        // During a partition there is no response, so the session's own timeout must detect the failure.
         if !self.is_blocked(worker, UP) && !self.is_blocked(worker, DOWN) {
             let wait = self.delay();
             self.after(wait, Happening::Opened { connection: id });
@@ -174,7 +174,7 @@ impl World {
         }
     }
 
-    /// Sends over a connection: late, twice or never.
+    /// Sends a message, which may be delayed, duplicated or dropped.
     pub(super) fn send(&mut self, id: u64, parcel: &Parcel) {
         let Some(worker) = self.network.connections.get(&id).map(|connection| connection.worker) else {
             return;
@@ -206,7 +206,8 @@ impl World {
         }
     }
 
-    /// Time at which a parcel that is sent now arrives: after those of its stream, mostly.
+    /// Returns the arrival time of a message sent now. It follows earlier messages on its stream unless it is
+    /// reordered.
     fn arrival(&mut self, id: u64, parcel: &Parcel) -> Millis {
         let at = self.now + self.delay();
         let overtakes = self.schedule.faults.reorder > 0.0
@@ -226,7 +227,7 @@ impl World {
         }
     }
 
-    /// A partition takes a message. Neither side hears of it; a stream that lost one is dead.
+    /// Drops a message in a partition without notifying either side. A stream that loses a message is broken.
     fn swallow(&mut self, id: u64, kind: Kind) {
         self.report.incidents.dropped += 1;
         if let Some(connection) = self.network.connections.get_mut(&id).filter(|_| kind == Kind::Stream) {
@@ -234,7 +235,7 @@ impl World {
         }
     }
 
-    /// Breaks a connection; each side hears of it, or does not.
+    /// Breaks a connection. Each side is notified with probability 0.7.
     pub(super) fn cut(&mut self, id: u64) {
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         if std::mem::replace(&mut connection.is_broken, true) {

@@ -1,7 +1,7 @@
-//! A virtual worker's upload in a private run: `training::ClientRound` makes it and shortens or noises it, it is on
-//! disk, and where the worker adds the noise by itself its own ledger has paid.
+//! A virtual worker's upload in a private run. `training::ClientRound` clips or noises it, the worker
+//! persists it, and with local noise the worker first charges it to its own privacy ledger.
 //!
-//! The toy data have no records: under DP-SGD the local run, which differs each time, stands for noisy steps.
+//! The toy data has no records. Under DP-SGD, the randomness of the local run stands in for noisy steps.
 
 use super::{working::Step, world::World};
 use crate::schedules::{Mutation, invariants};
@@ -15,12 +15,12 @@ use worker::{
     message::Assignment,
 };
 
-/// Parts of a private run that all of its workers share.
+/// The privacy settings that all workers of a run share.
 #[derive(Debug)]
 pub(super) struct Sealing {
-    /// Promise that each worker keeps by itself.
+    /// The guarantee that each worker enforces locally.
     plan: Option<Arc<PrivacyPlan>>,
-    /// Maker of the noise that workers add together.
+    /// Generator of distributed noise shares.
     maker: Option<ShareMaker>,
 }
 
@@ -39,24 +39,24 @@ impl Sealing {
 /// Outcome of a write to a worker's ledger.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Payment {
-    /// The upload is paid for.
+    /// The upload is charged to the ledger.
     Done,
-    /// Half of the line is written.
+    /// Only half of the ledger entry was written.
     Half,
     DiskFull,
 }
 
-/// A worker's part of a private run, all of which survives its process.
+/// A worker's privacy state, all of which survives a crash.
 #[derive(Debug)]
 pub(super) struct Noising {
     /// Name of the worker.
     name: String,
     sealing: Arc<Sealing>,
-    /// Number of local runs so far, each with a secret of its own.
+    /// Number of local runs so far. Each gets its own secret.
     keys: u64,
-    /// Privacy ledger as the disk has it.
+    /// The privacy ledger as stored on disk.
     ledger: String,
-    /// Uploads that have left the worker in a run with its noise, by round and basis.
+    /// Digests of the noised uploads that the worker has sent, by round and basis.
     left: BTreeMap<(u64, Digest), Digest>,
 }
 
@@ -65,7 +65,7 @@ impl Noising {
         Self { name, sealing, keys: 0, ledger: String::new(), left: BTreeMap::new() }
     }
 
-    /// Draws the secret of a local run, which no other has.
+    /// Derives a unique secret for a local run.
     fn draw_key(&mut self, from: u64) -> Key {
         self.keys += 1;
         let mut bits = [0; 32];
@@ -76,7 +76,7 @@ impl Noising {
         Key::new(bits)
     }
 
-    /// Does the worker's round, whose upload is shortened or noised as the run asks for it.
+    /// Runs the worker's round, and clips or noises the upload as the run requires.
     pub(super) fn client_round(
         &mut self,
         world: &World,
@@ -108,14 +108,15 @@ impl Noising {
         round.run(down, state, engine, &mut |_| ()).expect("training stays finite").vectors
     }
 
-    /// First step on the way to an offer.
+    /// Returns the first step after training: charging the ledger if required, or else uploading.
     pub(super) fn before_offer(&self, world: &World) -> Step {
         let pays = self.sealing.plan.is_some() && !world.has(Mutation::OfferUnpaid);
         if pays { Step::Pay } else { Step::Offer }
     }
 
-    /// Pays as `worker::ledger` does. A write is not atomic: a worker may die after half of the line.
-    /// `None`: the run has nothing to pay for, or the ledger cannot be read.
+    /// Charges the upload to the ledger, as `worker::ledger` does. Writes are not atomic, so a worker may
+    /// crash halfway through an entry. Returns `None` if the run has no local noise or the ledger is
+    /// unreadable.
     pub(super) fn pay(
         &mut self,
         world: &mut World,
@@ -159,7 +160,7 @@ impl Noising {
         Some(if whole { Payment::Done } else { Payment::Half })
     }
 
-    /// Checks an upload that leaves the worker: it must be paid for, and one that cannot be made again otherwise.
+    /// Checks that an outgoing upload has been charged and cannot be regenerated with different noise.
     pub(super) fn check_left(&mut self, world: &mut World, pending: &Pending, disk: &Durable) {
         let Sealing { plan, maker } = self.sealing.as_ref();
         if plan.is_none() && maker.is_none() {

@@ -1,4 +1,4 @@
-//! The process of the virtual coordinator: what dies with it, and what must hold while it lives.
+//! The virtual coordinator's in-memory state, which a crash erases, and the invariants checked on it.
 
 use super::{
     serving::Input,
@@ -13,38 +13,38 @@ use coordinator::machine::{Action, Decision, Event, Federated, Machine, Member, 
 use proto::{event::RunEvent, v1::RejectReason};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Memory of the coordinator.
+/// The coordinator's in-memory state.
 #[derive(Debug, Default)]
 pub(super) struct Process {
-    /// `None`: it is dead.
+    /// `None` while the coordinator is down.
     pub(super) machine: Option<Machine>,
     pub(super) sessions: Sessions,
     pub(super) uploads: Uploads,
     pub(super) timers: BTreeSet<(Millis, Token)>,
     /// Whether a commit is on its way to the disk.
     pub(super) is_committing: bool,
-    /// Updates that came during a commit, in a run without rounds.
+    /// In an asynchronous run, updates that arrived during a commit.
     pub(super) held: Vec<Call>,
     /// Actions that wait for the disk, and those that came after them.
     pub(super) due: VecDeque<Action>,
     pub(super) inbox: VecDeque<Input>,
-    /// Pause before the disk is tried again.
+    /// Backoff before the next write attempt.
     pub(super) pause: Millis,
-    /// Number of further actions after which it dies.
+    /// Number of further actions before an injected crash.
     pub(super) fuse: Option<u64>,
     pub(super) observed: Observed,
 }
 
-/// Memory of the checks, of one life of the coordinator.
+/// State that the invariant checks keep for one incarnation of the coordinator.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
-    /// Rejections in a row for a fault.
+    /// Consecutive rejections for which each worker was at fault.
     strikes: BTreeMap<String, u32>,
-    /// Time at which a worker was last asked or moved on.
+    /// Time at which each worker was last assigned or made progress.
     moved: BTreeMap<String, Millis>,
     /// Deadline that was armed last.
     pub(super) deadline: Millis,
-    /// Whether it was said that workers are missing, since the last round opened.
+    /// Whether a `Waiting` event was published since the last round opened.
     said_waiting: bool,
 }
 
@@ -55,7 +55,7 @@ fn awaited(machine: &Machine) -> impl Iterator<Item = &str> {
 }
 
 impl Process {
-    /// Checks between two inputs that whatever is waited for has an end.
+    /// Checks between two inputs that every wait has a timeout.
     pub(super) fn check_armed(&self, world: &mut World, store: &Store) {
         let Some(machine) = &self.machine else { return };
         let phase = machine.phase();
@@ -77,7 +77,7 @@ impl Process {
         world.require("armed", invariants::armed(phase, round, &self.timers, &outside));
     }
 
-    /// Checks a round that closes: nobody who may still answer in time is left out.
+    /// Checks that a closing round does not exclude a worker that could still meet the deadline.
     pub(super) fn check_patient(&self, world: &mut World) {
         let Some(machine) = self.machine.as_ref().filter(|machine| machine.async_state().is_none()) else {
             return;
@@ -114,7 +114,8 @@ impl Process {
         world.require("quarantine", wrong.map_or(Ok(()), Err));
     }
 
-    /// Checks that whoever was rejected too often is in quarantine, unless the coordinator just died.
+    /// Checks that workers with too many rejections are quarantined, unless the coordinator is down or
+    /// stalled.
     pub(super) fn check_quarantine(&self, world: &mut World, store: &Store) {
         if self.machine.is_some() && self.due.is_empty() {
             let after = world.spec.vetting.quarantine_after;
@@ -123,7 +124,7 @@ impl Process {
         }
     }
 
-    /// Checks what the log says.
+    /// Checks an event as it is published.
     pub(super) fn check_event(&mut self, world: &mut World, event: &RunEvent) {
         match event {
             RunEvent::Waiting { .. } => self.observed.said_waiting = true,
@@ -141,7 +142,7 @@ impl Process {
         }
     }
 
-    /// Notes that a worker has moved on with the task that it has.
+    /// Records that a worker made progress on its current task.
     pub(super) fn note_progress(&mut self, world: &World, event: &Event) {
         let Event::Progress { worker, round, .. } = event else { return };
         let is_open = |machine: &Machine| match machine.async_state() {
@@ -153,7 +154,7 @@ impl Process {
         }
     }
 
-    /// Checks what the machine says of stragglers, at the time when it says so.
+    /// Checks that the machine classifies stragglers correctly at the time it reports them.
     pub(super) fn check_motion(&mut self, world: &mut World, actions: &[Action]) {
         for action in actions {
             match action {

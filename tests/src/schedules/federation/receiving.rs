@@ -1,6 +1,6 @@
-//! Uploads at the virtual coordinator, as `coordinator::service::upload` takes them: the machine is
-//! asked, the payload comes, it is vetted, the machine is asked again, it is folded, and there is a
-//! verdict.
+//! Upload handling in the virtual coordinator, mirroring `coordinator::service::upload`. It consults the
+//! machine, receives and validates the payload, consults the machine again, accumulates the update and sends
+//! a verdict.
 
 use super::{
     Happening,
@@ -19,9 +19,9 @@ use coordinator::{
 };
 use proto::v1::RejectReason;
 
-/// Parts of the coordinator that an upload touches. Its methods give the event for the machine, if there is one.
+/// The parts of the coordinator that handle an upload. Methods return the resulting machine event, if any.
 pub(super) struct Receiver<'a> {
-    /// Number of the coordinator's deaths.
+    /// The coordinator's incarnation, which counts its crashes.
     pub(super) life: u32,
     pub(super) record: &'a RunRecord,
     pub(super) process: &'a mut Process,
@@ -30,7 +30,7 @@ pub(super) struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    /// Answers a header by what the machine would say.
+    /// Handles an upload header according to the machine's decision.
     pub(super) fn offered(&mut self, world: &mut World, call: Call) -> Option<(Call, Event)> {
         let machine = self.process.machine.as_ref()?;
         match machine.offer(&name(call.worker), call.upload.header.round) {
@@ -54,7 +54,7 @@ impl Receiver<'_> {
         None
     }
 
-    /// Takes a whole payload.
+    /// Handles a complete payload.
     pub(super) fn deliver(&mut self, world: &mut World, call: &Call) -> Option<Event> {
         let header = &call.upload.header;
         let values = &call.upload.values;

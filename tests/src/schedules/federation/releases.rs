@@ -1,5 +1,5 @@
-//! The virtual coordinator's part in private runs: the functions of `coordinator::private`, driven as
-//! `coordinator::run::private` drives them, and what was released over all lives of the coordinator.
+//! Differential privacy in the virtual coordinator. It calls `coordinator::private` in the same way as
+//! `coordinator::run::private`, and records every release across restarts.
 
 use super::{
     store::Store,
@@ -18,28 +18,28 @@ use std::{collections::BTreeMap, num::NonZeroU64};
 
 const GRID: &str = "a grid suits the norm";
 
-/// Aggregator of a private run, and what the checks remember of its releases.
+/// The aggregator of a private run, and the release history used by the invariant checks.
 #[derive(Debug)]
 pub(super) struct Releases {
     aggregator: Option<PrivateAggregator>,
-    /// Number of secrets that were lent to the machine.
+    /// Number of secrets given to the machine.
     secrets: u64,
-    /// Every sum that got noise, with it.
+    /// Every noised sum, with its noise.
     noised: Vec<invariants::Noised>,
-    /// Norm that follows from the committed rounds, by the round that it is for.
+    /// The clipping norm for each round, as implied by the committed rounds.
     norms: BTreeMap<u64, f64>,
 }
 
-/// A round whose mean is released, in a life of the coordinator.
+/// The context in which a round's mean is released.
 #[derive(Debug)]
 pub(super) struct Release<'a> {
     pub(super) round: u64,
     pub(super) participants: &'a [String],
     /// Secret that the round was opened with.
     pub(super) secret: Option<Secret>,
-    /// Number of the coordinator's life.
+    /// The coordinator's incarnation.
     pub(super) life: u32,
-    /// Round in which that life began.
+    /// The round in which that incarnation started.
     pub(super) began: u64,
 }
 
@@ -51,7 +51,7 @@ impl Releases {
         Self { aggregator, secrets: 0, noised: Vec::new(), norms: BTreeMap::new() }
     }
 
-    /// Submits a private run: gives its record a privacy state, and a ledger that has paid for what comes before the
+    /// Initialises the privacy state in `record`, and returns a ledger charged with any cost due before the
     /// first round.
     pub(super) fn submit(&mut self, world: &World, record: &mut RunRecord) -> Option<Journal> {
         let aggregator = self.aggregator.as_ref()?;
@@ -68,18 +68,18 @@ impl Releases {
         ledger
     }
 
-    /// The coordinator has started anew.
+    /// Resets the aggregator after a coordinator restart.
     pub(super) fn restart(&mut self) {
         self.aggregator = self.aggregator.as_ref().map(PrivateAggregator::restarted);
     }
 
-    /// An older copy was put back: what is released from now on is paid for once more, so it may be what was released
-    /// before, under another noise.
+    /// Forgets earlier releases after a restore. Later releases are charged again, so they may repeat a sum
+    /// with different noise.
     pub(super) fn restore(&mut self) {
         self.noised.clear();
     }
 
-    /// Pays for releases that the store lacks and a worker knows.
+    /// Charges the ledger for releases that a worker has seen but the restored store lacks.
     pub(super) fn pay_missing(
         &self,
         world: &World,
@@ -94,7 +94,7 @@ impl Releases {
         }
     }
 
-    /// Lends the machine a secret, if it needs one.
+    /// Gives the machine a secret if it needs one.
     pub(super) fn lend(&mut self, world: &World, machine: &mut Machine) {
         if machine.needs_secret() {
             self.secrets += 1;
@@ -102,7 +102,7 @@ impl Releases {
         }
     }
 
-    /// Pays for a release as `Store::release` does: what was paid for is not paid for again.
+    /// Charges a release to the ledger at most once, as `Store::release` does.
     pub(super) fn pay(&self, world: &World, ledger: &mut Option<Journal>, release: u64) {
         let (Some(aggregator), Some(ledger)) = (&self.aggregator, ledger) else { return };
         let run = world.run.as_str();
@@ -111,13 +111,14 @@ impl Releases {
         }
     }
 
-    /// Aggregator and privacy state of a run whose coordinator adds updates up; others are folded.
+    /// Returns the aggregator and privacy state if the run uses a noised sum instead of ordinary
+    /// accumulators.
     fn summing<'a>(&'a self, record: &'a RunRecord) -> Option<(&'a PrivateAggregator, &'a PrivacyState)> {
         let aggregator = self.aggregator.as_ref().filter(|aggregator| aggregator.adds_noise())?;
         Some((aggregator, record.privacy.as_ref()?))
     }
 
-    /// Adds an update to the sum of the round; `None`: updates of this run are folded.
+    /// Adds an update to the round's private sum. Returns `None` if the run uses ordinary accumulators.
     pub(super) fn add(
         &self,
         record: &RunRecord,
@@ -129,8 +130,8 @@ impl Releases {
         Some(add(aggregator, sum, call))
     }
 
-    /// Makes the mean that a round releases, as the coordinator's commit does; `None`: updates of this run are
-    /// folded.
+    /// Computes the mean that a round releases, as the real commit does. Returns `None` if the run uses
+    /// ordinary accumulators.
     pub(super) fn mean(
         &mut self,
         world: &mut World,
@@ -143,7 +144,7 @@ impl Releases {
         let fresh = || aggregator.sum(state).expect(GRID);
         let mut by_name = fresh();
         for call in uploads.accepted.values() {
-            // One that does not fit was not accepted either.
+            // An update that fails here was not accepted in the first place.
             let _ = add(&aggregator, &mut by_name, call);
         }
         let sum = uploads.sum.take().unwrap_or_else(fresh);
@@ -177,7 +178,7 @@ impl Releases {
         let noise = |state: &mut PrivacyState, sum: &mut Sum, round: u64, secret: &Secret| {
             aggregator.add_noise(state, sum, round, secret).expect("the noise is in bounds");
         };
-        // The noise of the round on a sum of nothing.
+        // Isolate the round's noise by adding it to an empty sum.
         let bare = |state: &PrivacyState| {
             let mut none = aggregator.sum(state).expect(GRID);
             noise(&mut state.clone(), &mut none, round, &kept);
@@ -209,7 +210,7 @@ impl Releases {
         mean
     }
 
-    /// Checks a round that the disk has: its ledger must have it, too, and nobody is in it who had no rounds left.
+    /// Checks that a durable round is in the ledger and that no worker exceeded its participation limit.
     pub(super) fn check(&mut self, world: &mut World, store: &Store, round: u64) {
         let (Some(aggregator), Some(ledger), Some(state)) =
             (&self.aggregator, &store.ledger, &store.record.privacy)
@@ -228,7 +229,7 @@ impl Releases {
         world.require("capped", capped);
     }
 
-    /// Norm that a worker hears, where the coordinator adds the noise.
+    /// Returns the clipping norm to send to workers in a run with central noise.
     pub(super) fn norm_for(&self, world: &mut World, record: &RunRecord, round: u64) -> Option<ClipNorm> {
         let state = record.privacy.as_ref().filter(|_| world.spec.has_central_noise())?;
         world.require("norm", invariants::norm(round, state.norm.get(), &self.norms));
@@ -244,7 +245,7 @@ fn mean_of_shares(
 ) -> Vectors {
     let least = aggregator.plan().shares.map_or(0, |shares| shares.least().get());
     world.require("enough", invariants::enough(release.participants.len(), least));
-    // Planted defect: too few are filled up with what has no noise.
+    // Planted defect: pad a round that has too few shares with noiseless zeros.
     while world.has(Mutation::FewShares) && (sum.count() as u64) < least {
         let zeros = vec![0.0; sum.quanta().len()];
         sum.add(&zeros).expect("zero is in the ring");
@@ -260,7 +261,7 @@ fn add(aggregator: &PrivateAggregator, sum: &mut Sum, call: &Call) -> Result<(),
     Ok(())
 }
 
-/// Derives a secret from the schedule's seed: equal schedules must give equal bytes.
+/// Derives a secret from the schedule's seed, so that runs are reproducible.
 fn secret(world: &World, number: u64) -> Secret {
     let mut bits = [0; 32];
     for (part, chunk) in (0_u64..).zip(bits.chunks_mut(8)) {

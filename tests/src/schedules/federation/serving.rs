@@ -1,5 +1,5 @@
-//! The virtual coordinator: the real round machine, driven as `coordinator::run::Actor` drives it:
-//! one input after the other, each action in order, nothing past a write that the disk did not take.
+//! The virtual coordinator. It drives the real round machine as `coordinator::run::Actor` does: it handles
+//! inputs one at a time, performs actions in order, and stalls on a failed write.
 
 use super::{
     Happening,
@@ -28,26 +28,26 @@ use worker::message::{Assignment, Command, Evaluation};
 pub(super) enum Input {
     /// An event for the machine.
     Event(Event),
-    /// A timer of the machine, and for when it was armed.
+    /// A machine timer and the time for which it was set.
     Timer(Millis, Token),
     /// An upload's header.
     Offer(Box<Call>),
     /// An upload's payload.
     Payload(Box<Call>),
-    /// The disk has a commit.
+    /// A commit has become durable.
     Committed(Box<RunRecord>),
 }
 
 /// The virtual coordinator.
 #[derive(Debug)]
 pub(super) struct Coordinator {
-    /// Number of its deaths.
+    /// The incarnation, which counts crashes.
     pub(super) life: u32,
-    /// Round in which the present life began.
+    /// The round in which the current incarnation started.
     pub(super) began: u64,
     rules: Rules,
     pub(super) store: Store,
-    /// Record of the run as the process knows it.
+    /// The in-memory copy of the run's record.
     pub(super) record: RunRecord,
     pub(super) process: Process,
     pub(super) releases: Releases,
@@ -87,7 +87,7 @@ impl Coordinator {
         self.process.machine.is_some()
     }
 
-    /// Whether it waits for its disk.
+    /// Returns whether the coordinator is blocked on a failed write.
     pub(super) fn is_stalled(&self) -> bool {
         !self.process.due.is_empty()
     }
@@ -113,7 +113,7 @@ impl Coordinator {
         }
     }
 
-    /// Kills the coordinator, which comes back after a while.
+    /// Crashes the coordinator and schedules its restart.
     pub(super) fn down(&mut self, world: &mut World) {
         if !self.is_up() {
             return;
@@ -130,7 +130,7 @@ impl Coordinator {
         world.after(wait, Happening::Fault(Fault::CoordinatorBack));
     }
 
-    /// Kills the coordinator and puts an older copy in the place of its store.
+    /// Crashes the coordinator and restores its store from the backup.
     pub(super) fn restore(&mut self, world: &mut World) {
         self.down(world);
         if !self.store.restore() {
@@ -146,7 +146,8 @@ impl Coordinator {
         self.releases.restore();
     }
 
-    /// A worker greets that has heard of so many rounds. Those that the store lacks are paid for.
+    /// Handles a connecting worker that has seen `heard` rounds. Rounds missing from the store are charged to
+    /// the ledger.
     pub(super) fn learn_of_lost(&mut self, world: &mut World, heard: u64) {
         let committed = self.store.record.round;
         if !self.is_up() || heard <= committed {
@@ -168,7 +169,7 @@ impl Coordinator {
         self.input(world, Input::Event(event));
     }
 
-    /// Takes something for the run's task, which does one thing after the other.
+    /// Queues an input for the run's task and processes the queue.
     pub(super) fn input(&mut self, world: &mut World, input: Input) {
         if self.is_up() {
             self.process.inbox.push_back(input);
@@ -213,7 +214,7 @@ impl Coordinator {
         Receiver { life: *life, record, process, store, releases }
     }
 
-    /// Tells the machine of an upload, answers the worker, then does the rest.
+    /// Passes an upload event to the machine, sends the verdict, and then performs the other actions.
     fn conclude(&mut self, world: &mut World, call: &Call, event: Event) {
         let actions = self.decide(world, event);
         let decision = actions.iter().find_map(|action| match action {
@@ -227,7 +228,7 @@ impl Coordinator {
         self.process.check_quarantine(world, &self.store);
     }
 
-    /// Asks the machine.
+    /// Passes an event to the machine and returns its actions.
     pub(super) fn decide(&mut self, world: &World, event: Event) -> Vec<Action> {
         let Some(machine) = &mut self.process.machine else { return Vec::new() };
         self.releases.lend(world, machine);
@@ -241,7 +242,7 @@ impl Coordinator {
         self.proceed(world);
     }
 
-    /// Goes on with what is due, until a write fails.
+    /// Performs pending actions until a write fails.
     fn proceed(&mut self, world: &mut World) {
         while let Some(action) = self.process.due.pop_front() {
             if world.is_calm() {
@@ -265,7 +266,7 @@ impl Coordinator {
         self.process.check_armed(world, &self.store);
     }
 
-    /// Tries the disk once more.
+    /// Retries the failed write.
     pub(super) fn retry(&mut self, world: &mut World) {
         self.proceed(world);
         self.drain(world);
@@ -312,7 +313,7 @@ impl Coordinator {
             }
             Action::End(end) => self.over(world, &end),
             Action::FederatedDone { found, .. } => check_evaluation(world, &found.sums),
-            // Its runs know their models, and mask nothing.
+            // Simulated runs use neither model discovery nor secure aggregation.
             Action::Verdict { .. }
             | Action::AskModel { .. }
             | Action::Agree { .. }
@@ -323,12 +324,12 @@ impl Coordinator {
         }
     }
 
-    /// Says something to a worker, if it is connected.
+    /// Sends a command to a worker if it is connected.
     pub(super) fn tell(&self, world: &mut World, worker: &str, command: Command) {
         self.process.sessions.tell(world, worker, command);
     }
 
-    /// Asks a worker, as `coordinator::run::Actor` does.
+    /// Sends an assignment, as `coordinator::run::Actor` does.
     fn assign(
         &self,
         world: &mut World,
@@ -340,7 +341,7 @@ impl Coordinator {
         self.store.check_assignment(world, worker, round);
         let record = &self.record;
         let algorithm = world.algorithm.as_ref();
-        // A task of a run without rounds may be for an older version.
+        // In an asynchronous run, the task may be for an older model version.
         let older = record.versions.get(&round).filter(|digest| self.store.has(**digest));
         let model = older.or_else(|| record.vectors.get(MODEL)).into_iter().map(|digest| (MODEL, digest));
         let others = algorithm.down().iter().filter_map(|name| Some((*name, record.vectors.get(*name)?)));
@@ -374,11 +375,11 @@ impl Coordinator {
             }
         }
         self.process.timers.insert((at, token.clone()));
-        // One that is armed after a stall may be due already.
+        // A timer set after a stall may already be due.
         world.queue.push(at.max(world.now), Happening::Timer { life: self.life, at, token });
     }
 
-    /// A timer goes off. One that was armed twice for the same time does so once, as in a set.
+    /// Fires a timer. A timer that was set twice for the same time fires once.
     fn fire(&mut self, world: &mut World, at: Millis, token: Token) {
         if !self.process.timers.remove(&(at, token.clone())) {
             return;
@@ -408,7 +409,7 @@ impl Coordinator {
         world.report.finished = Some(world.now);
     }
 
-    /// Describes the phase, for a run that did not come to its end.
+    /// Describes the current phase, for the report of an unfinished run.
     pub(super) fn standing(&self) -> String {
         match self.process.machine.as_ref().map(|machine| (machine.phase(), machine.cohort())) {
             Some((Phase::Training, cohort)) => format!("training {cohort:?}"),

@@ -1,5 +1,5 @@
-//! Sessions of the virtual coordinator, as `coordinator::service` keeps them: who is connected, who has
-//! been silent for too long, and whose name is taken.
+//! The virtual coordinator's sessions, mirroring `coordinator::service`. It tracks connected workers,
+//! timeouts and name conflicts.
 
 use super::{Happening, network::Parcel, world::World};
 use crate::schedules::Millis;
@@ -32,7 +32,7 @@ pub(super) fn number(worker: &str) -> Option<usize> {
 }
 
 impl Sessions {
-    /// Takes what a worker says over a connection; gives what the machine must hear of it.
+    /// Handles a message from a worker and returns the resulting machine event, if any.
     pub(super) fn hear(
         &mut self,
         world: &mut World,
@@ -89,7 +89,7 @@ impl Sessions {
         self.0.iter().find(|(_, session)| session.connection == connection).map(|(worker, _)| *worker)
     }
 
-    /// Looks when a session was last heard of.
+    /// Ends the session if it has timed out, and otherwise schedules the next check.
     pub(super) fn look(&mut self, world: &mut World, connection: u64) -> Option<Event> {
         let due = self.0[&self.worker_on(connection)?].seen + SILENCE;
         if due <= world.now {
@@ -107,7 +107,7 @@ impl Sessions {
         Some(Event::Left { worker: name(worker) })
     }
 
-    /// Says something to a worker, if it is connected.
+    /// Sends a command to a worker if it is connected.
     pub(super) fn tell(&self, world: &mut World, worker: &str, command: Command) {
         let session = number(worker).and_then(|worker| self.0.get(&worker));
         if let Some(session) = session {

@@ -1,4 +1,4 @@
-//! The disk of the virtual coordinator: what survives its death.
+//! The virtual coordinator's disk, which survives a crash.
 
 use super::world::World;
 use crate::schedules::{Millis, Mutation, invariants};
@@ -20,19 +20,19 @@ pub(super) struct Store {
     pub(super) ledger: Option<Journal>,
     pub(super) quarantine: BTreeSet<String>,
     pub(super) log: EventLog,
-    /// End of the time in which it takes no writes.
+    /// Time until which writes fail.
     pub(super) fails_until: Millis,
-    /// Content of the disk since a sync failed, until all is written anew.
+    /// The durable contents after a failed sync, kept until everything has been rewritten.
     synced: Option<Box<Self>>,
-    /// Whether it is taken for what can be read, after a failed sync, too: a defect.
+    /// Planted defect: treat readable data as durable even after a failed sync.
     is_trusted: bool,
-    /// An older copy.
+    /// The backup, if one was taken.
     backup: Option<Box<Self>>,
-    /// Rounds up to which it is known that they are missing, since a copy was put back.
+    /// Number of rounds up to which losses from a restore have been charged.
     pub(super) noted: u64,
-    /// Vectors by content.
+    /// Vectors by digest.
     blobs: BTreeMap<Digest, Vector>,
-    /// Vectors that are needed, and those that were before the last commit.
+    /// Vectors to retain: those needed now, and those needed before the last commit.
     kept: [BTreeSet<Digest>; 2],
 }
 
@@ -55,7 +55,7 @@ impl Store {
         store
     }
 
-    /// Whether it takes no writes.
+    /// Returns whether writes currently fail.
     pub(super) fn fails(&self, world: &World) -> bool {
         world.now < self.fails_until
     }
@@ -75,25 +75,25 @@ impl Store {
         self.record.vectors.iter().filter_map(named).collect()
     }
 
-    /// A vector as an assignment names it.
+    /// Returns the reference to a vector for use in an assignment.
     pub(super) fn wanted(&self, name: &str, digest: Digest) -> Option<Wanted> {
         let length = self.blobs.get(&digest)?.len() as u64;
         Some(Wanted { name: name.to_owned(), digest, length })
     }
 
-    /// Last committed round that counted a worker.
+    /// Returns the last committed round that aggregated an update from `worker`.
     pub(super) fn counted(&self, worker: &str) -> Option<u64> {
         self.record.committed.get(worker).copied()
     }
 
-    /// Writes vectors; gives their digests.
+    /// Writes vectors and returns their digests.
     pub(super) fn put_all(&mut self, vectors: &Vectors) -> BTreeMap<String, Digest> {
         let digests = digests(vectors);
         self.blobs.extend(digests.values().copied().zip(vectors.values().cloned()));
         digests
     }
 
-    /// Writes an update that no record names yet.
+    /// Writes an update that no record references yet.
     pub(super) fn put_update(&mut self, values: Vec<f32>) -> Digest {
         let digest = Digest::of_vector(&values);
         self.blobs.insert(digest, Arc::new(values));
@@ -101,7 +101,8 @@ impl Store {
         digest
     }
 
-    /// Removes vectors that nobody needs, as `Fleet::collect_vectors`; `needed` are those of the present record.
+    /// Deletes unreferenced vectors, as `Fleet::collect_vectors` does. `needed` lists those of the current
+    /// record.
     pub(super) fn collect(&mut self, needed: BTreeSet<Digest>) {
         self.kept.swap(0, 1);
         self.kept[0] = needed;
@@ -109,13 +110,13 @@ impl Store {
         self.blobs.retain(|digest, _| kept.iter().any(|kept| kept.contains(digest)));
     }
 
-    /// The coordinator starts: what only a dead one needed may go at the next collection.
+    /// Resets retention on restart, so that vectors used only by the crashed process can be collected.
     pub(super) fn restart(&mut self) {
         self.kept = [self.record.digests(), BTreeSet::new()];
     }
 
-    /// A sync fails, and those who write hear of it until `until`. What they write from then on can be read, and is on
-    /// the disk only once everything was written anew.
+    /// Simulates a failed sync, after which writes fail until `until`. Later writes are readable, but become
+    /// durable only once everything has been rewritten.
     pub(super) fn fail_sync(&mut self, until: Millis) {
         self.fails_until = self.fails_until.max(until);
         if self.synced.is_none() {
@@ -123,7 +124,7 @@ impl Store {
         }
     }
 
-    /// The machine loses power: what is on the disk stays.
+    /// Simulates a power failure, which discards everything that is not durable.
     pub(super) fn crash(&mut self) {
         if let Some(synced) = self.synced.take() {
             *self = Self { backup: self.backup.take(), ..*synced };
@@ -131,12 +132,12 @@ impl Store {
         self.log.crash();
     }
 
-    /// Copies everything.
+    /// Takes a backup of the whole store.
     pub(super) fn back_up(&mut self) {
         self.backup = Some(Box::new(Self { backup: None, synced: None, ..self.clone() }));
     }
 
-    /// Puts the copy in the place of everything; false if there is none.
+    /// Replaces the store with its backup. Returns false if there is none.
     pub(super) fn restore(&mut self) -> bool {
         let Some(backup) = self.backup.take() else { return false };
         *self = *backup;
@@ -147,7 +148,7 @@ impl Store {
     /// Replaces the record and syncs the log, in one transaction.
     pub(super) fn save(&mut self, record: &RunRecord) {
         if !self.is_trusted {
-            // Written anew, as `coordinator::store` does after each error.
+            // Rewrite everything, as `coordinator::store` does after an error.
             self.synced = None;
         }
         self.record.clone_from(record);
@@ -160,7 +161,7 @@ impl Store {
         world.require("log", checked);
     }
 
-    /// Checks an assignment: the disk must know of it, and nobody in quarantine is asked.
+    /// Checks that an assignment is durable before it is sent, and that the worker is not quarantined.
     pub(super) fn check_assignment(&self, world: &mut World, worker: &str, round: u64) {
         let opening = self.record.opening.as_ref();
         let known = match &self.record.async_state {
@@ -183,7 +184,7 @@ impl Store {
     }
 }
 
-/// The event log: lines that a crash keeps, lines that it may take, lines that are in memory only.
+/// The event log. Each event is durable, written but not synced, or only in memory.
 #[derive(Debug, Default, Clone)]
 pub(super) struct EventLog {
     pub(super) stored: Vec<(u64, RunEvent)>,
@@ -202,7 +203,7 @@ impl EventLog {
         self.stored.append(&mut self.buffer);
     }
 
-    /// Drops the lines in memory: a defect.
+    /// Planted defect: drops the events that are only in memory.
     pub(super) fn lose(&mut self) {
         self.buffer.clear();
     }
@@ -217,7 +218,7 @@ impl EventLog {
         self.next = self.stored.last().map_or(0, |(sequence, _)| sequence + 1);
     }
 
-    /// Whether the log says that a round is committed.
+    /// Returns whether the log records the commit of `round`.
     pub(super) fn tells_of(&self, round: u64) -> bool {
         let committed = |event: &RunEvent| matches!(event, RunEvent::RoundCommitted { round: said, .. } if *said == round);
         self.stored.iter().any(|(_, event)| committed(event))

@@ -1,5 +1,5 @@
-//! Writes of the virtual coordinator, as in `coordinator::run::{rounds, commit}`: a store that fails is tried
-//! again, and a commit is two writes, the vectors and then the record, between which the process may die.
+//! The virtual coordinator's writes, mirroring `coordinator::run::{rounds, commit}`. Failed writes are
+//! retried. A commit writes the vectors and then the record, and the process may crash between the two.
 
 use super::{
     Happening,
@@ -24,7 +24,7 @@ use worker::message::Command;
 #[derive(Debug)]
 pub(super) struct Commit {
     round: u64,
-    /// Record of the run: the one before the round until the vectors are written, then the one after it.
+    /// The run's record. It is advanced to the next round when the vectors are written.
     record: RunRecord,
     means: Vectors,
     facts: RoundFacts,
@@ -33,11 +33,11 @@ pub(super) struct Commit {
     participants: Vec<String>,
     /// Model after the round, once the vectors are written.
     written: Option<Vector>,
-    /// Pause before the disk is tried again.
+    /// Backoff before the next write attempt.
     pause: Millis,
 }
 
-/// Takes over what a machine must find again, with the planted defects.
+/// Copies the machine's durable state into `record`, applying any planted defects.
 fn follow(world: &World, record: &mut RunRecord, machine: &Machine, committed: bool) {
     let is_empty = committed && !world.has(Mutation::BufferTwice);
     record.follow(machine, is_empty || world.has(Mutation::LoseBuffer));
@@ -53,7 +53,8 @@ impl Coordinator {
         self.store.log.push(event);
     }
 
-    /// Writes events without a sync. Not while a commit holds earlier ones: the log would get a gap.
+    /// Writes events without a sync. It does nothing during a commit, which holds earlier events, so that the
+    /// log stays contiguous.
     pub(super) fn flush(&mut self, world: &mut World) {
         if !self.is_up() || self.process.is_committing {
             return;
@@ -66,7 +67,7 @@ impl Coordinator {
         self.store.check_log(world);
     }
 
-    /// Says, after a restart, what the process that died did not say any more.
+    /// After a restart, publishes the commit event that the crashed process did not get to publish.
     pub(super) fn catch_up(&mut self, world: &mut World) {
         let Some(last) = world.report.rounds.last() else { return };
         let round = last.round;
@@ -86,7 +87,7 @@ impl Coordinator {
             record.state = if machine.is_paused() { Stored::Paused {} } else { Stored::Active {} };
         }
         record.opening = machine.opening();
-        // Planted defect: later, when everybody has been asked.
+        // Planted defect: skip the write, so that workers are assigned before the round is durable.
         if !world.has(Mutation::AssignBeforeDisk) {
             self.store.save(record);
         }
@@ -161,7 +162,8 @@ impl Coordinator {
         world.after(wait, Happening::Written { life: self.life, commit });
     }
 
-    /// A write of a commit: the vectors, or then the record. Tells whether the round is durable.
+    /// Performs a commit's next write, first the vectors and then the record. Returns whether the round is
+    /// now durable.
     pub(super) fn written(&mut self, world: &mut World, mut commit: Box<Commit>) -> bool {
         if self.store.fails(world) {
             let wait = commit.pause;
@@ -195,7 +197,7 @@ impl Coordinator {
         true
     }
 
-    /// Closes the round of a commit and writes its vectors; gives the model.
+    /// Closes the commit's round, writes its vectors and returns the new model.
     fn close(&mut self, world: &World, commit: &mut Commit) -> Vector {
         let mut server = self.store.vectors();
         let counted: &[Counted] = if world.has(Mutation::ForgetCounted) { &[] } else { &commit.counted };
@@ -215,7 +217,7 @@ impl Coordinator {
         Arc::clone(&server[MODEL])
     }
 
-    /// Goes on with a commit that the disk has.
+    /// Continues after a commit has become durable.
     pub(super) fn committed(&mut self, world: &mut World, mut record: RunRecord) {
         let round = record.round - 1;
         let digest = record.vectors[MODEL];

@@ -1,5 +1,5 @@
-//! Updates of the open round at the virtual coordinator, folded by the functions of `algorithms` as they come. The
-//! checks keep them, to fold them a second time in another order.
+//! The open round's updates in the virtual coordinator, accumulated by `algorithms` on arrival. They are also
+//! retained, so that a check can aggregate them again in a different order.
 
 use super::{network::Upload, world::World};
 use crate::schedules::{Mutation, invariants};
@@ -11,7 +11,7 @@ use coordinator::private::Sum;
 use std::{collections::BTreeMap, sync::Arc};
 use worker::session::JobId;
 
-/// An upload in the coordinator's hands.
+/// An upload that the coordinator is handling.
 #[derive(Debug, Clone)]
 pub(super) struct Call {
     pub(super) connection: u64,
@@ -26,7 +26,7 @@ impl Call {
         UploadFacts { examples: header.examples, steps: header.steps, lr: header.lr }
     }
 
-    /// One of the vectors that lie end to end.
+    /// Returns the named vector from the concatenated payload.
     fn vector(&self, shapes: &[(&str, usize)], wanted: &str) -> &[f32] {
         let before = shapes.iter().take_while(|(name, _)| *name != wanted).map(|(_, length)| length);
         let from: usize = before.sum();
@@ -47,7 +47,7 @@ pub(super) fn shapes(world: &World) -> Vec<(&'static str, usize)> {
 #[derive(Debug, Default)]
 pub(super) struct Uploads {
     accumulators: Vec<Accumulator>,
-    /// Sum of the updates, in a private run that does not fold them.
+    /// Sum of the updates in a private run, which does not use the accumulators.
     pub(super) sum: Option<Sum>,
     /// Accepted updates by their workers' names.
     pub(super) accepted: BTreeMap<String, Call>,
@@ -72,7 +72,7 @@ impl Uploads {
         self.accepted.insert(worker, call.clone());
     }
 
-    /// The mean of the round, in which these workers are said to be counted.
+    /// Returns the round's mean, and checks it against the announced `participants`.
     pub(super) fn mean(&mut self, world: &mut World, participants: &[String]) -> Vectors {
         let folded: Vec<usize> = self.accumulators.iter().map(Accumulator::count).collect();
         world.require("once", invariants::once(participants, &folded));
@@ -87,7 +87,7 @@ impl Uploads {
         mean
     }
 
-    /// The mean of the accepted updates, folded anew in order of names.
+    /// Recomputes the mean of the accepted updates in name order.
     fn mean_by_name(&self, world: &World) -> Vectors {
         let shapes = shapes(world);
         let mut fresh = accumulators(world.algorithm.as_ref(), world.schedule.dimension);
@@ -99,7 +99,7 @@ impl Uploads {
         mean_of(fresh)
     }
 
-    /// The mean of the accepted updates, summed in floating point in order of arrival: a defect.
+    /// Planted defect: computes the mean in floating point, in arrival order.
     fn mean_by_arrival(&self, world: &World) -> Vectors {
         let shapes = shapes(world);
         let mean = |fold: Fold| {
@@ -118,7 +118,7 @@ impl Uploads {
     }
 }
 
-/// Means of what was folded, by name.
+/// Returns the mean of each accumulator, by name.
 pub(super) fn mean_of(accumulators: Vec<Accumulator>) -> Vectors {
     let named = |accumulator: Accumulator| {
         let name = accumulator.fold().into.to_owned();

@@ -1,5 +1,5 @@
-//! The virtual coordinator's part in runs without rounds, as `coordinator::run::asynchronous` has it: an update is
-//! durable before the machine hears of it, and a version is made of what the disk names.
+//! Asynchronous runs in the virtual coordinator, mirroring `coordinator::run::asynchronous`. An update is
+//! durable before the machine sees it, and each version is built from the stored updates.
 
 use super::{store::Store, uploads::mean_of, world::World};
 use crate::schedules::{Mutation, invariants};
@@ -12,22 +12,22 @@ use coordinator::{machine::Buffered, store::RunRecord};
 use proto::{digest::Digest, spec::AsyncSpec};
 use std::sync::Arc;
 
-/// Updates of a run without rounds, over all lives of the coordinator.
+/// The updates of an asynchronous run, tracked across coordinator restarts.
 #[derive(Debug, Default)]
 pub(super) struct AsyncUpdates {
     /// Updates of committed versions.
     counted: invariants::Counted,
-    /// Updates whose workers were told that they count.
+    /// Updates that were confirmed to their workers.
     told: invariants::Counted,
 }
 
 impl AsyncUpdates {
-    /// The disk has a version that is made of this buffer.
+    /// Records that the version built from `buffer` is durable.
     pub(super) fn count(&mut self, buffer: &[Buffered]) {
         self.counted.extend(buffer.iter().map(|one| (one.worker.clone(), one.version)));
     }
 
-    /// A worker is told that its update counts.
+    /// Records and checks a confirmation sent to a worker.
     pub(super) fn tell(&mut self, world: &mut World, store: &Store, worker: &str, version: u64) {
         if let Some(async_state) = &store.record.async_state {
             world.require("told", invariants::told(worker, version, &self.counted, async_state));
@@ -35,13 +35,13 @@ impl AsyncUpdates {
         }
     }
 
-    /// Checks the end of a run, whose last buffer this is: no update that was told to count is missing.
+    /// Checks at the end of a run that no confirmed update was lost. `last` is the final buffer.
     pub(super) fn check_end(&self, world: &mut World, last: &[Buffered]) {
         world.require("told", invariants::nothing_lost(&self.told, &self.counted, last));
     }
 }
 
-/// A version that is to be made of a buffer.
+/// A model version to be built from a buffer of updates.
 #[derive(Debug)]
 pub(super) struct Version<'a> {
     pub(super) rules: AsyncSpec,
@@ -97,7 +97,7 @@ impl Version<'_> {
         Vectors::from([(into, Arc::new(change))])
     }
 
-    /// Compares the mean with the papers' formulas in `f64`, from the versions between update and commit.
+    /// Checks the mean against the papers' formulas in `f64`, recomputing staleness from the version numbers.
     fn by_definition(&self, world: &World, mean: &Vectors) -> Result<(), String> {
         let mean = mean.values().next().ok_or("no mean")?;
         let w = model_before(world, self.number);
@@ -125,7 +125,7 @@ impl Version<'_> {
     }
 }
 
-/// The model that workers of a version train on, from what was seen of the commit before it.
+/// Returns the model that workers train on in `version`, taken from the preceding commit.
 fn model_before(world: &World, version: u64) -> Vector {
     let before = version.checked_sub(1).and_then(|round| world.report.rounds.get(round as usize));
     before.map_or_else(|| Arc::new(vec![0.0; world.schedule.dimension]), |round| Arc::clone(&round.model))

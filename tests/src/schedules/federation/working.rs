@@ -1,5 +1,5 @@
-//! A virtual worker: the real session machine and the real client state, driven as `worker::driver`
-//! drives them, with a disk that survives a crash and a memory that does not.
+//! A virtual worker. It drives the real session machine and client state as `worker::driver` does. Its disk
+//! survives a crash and its memory does not.
 
 use super::{
     Happening,
@@ -24,23 +24,23 @@ use worker::{
     session::{Action, Event, JobId, Session, Work},
 };
 
-/// An upload without a verdict is offered again after so long.
+/// Delay before retrying an upload that has no verdict.
 const RETRY: Millis = 900;
-/// A job that needs the connection looks for it so often.
+/// Interval at which a job polls for a connection.
 const LOOK: Millis = 250;
-/// A training that takes long reports so often.
+/// Interval between progress reports of a slow job.
 const REPORT: Millis = 700;
-/// Offers of one upload, in calm times, after which its worker has been ignored.
+/// Number of unanswered upload attempts, after faults have stopped, that counts as a violation.
 const PATIENCE: u32 = 9;
-/// An honest worker's predictions in an evaluation.
+/// Number of predictions in an honest worker's evaluation.
 pub(super) const PREDICTIONS: u64 = 10;
 
-/// Course of the next training.
+/// How the next training job will behave.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Mood {
     #[default]
     Well,
-    /// Training takes long, and says how far it is.
+    /// Training is slow but reports progress.
     Slow,
     /// Training hangs.
     Stuck,
@@ -49,15 +49,15 @@ pub(super) enum Mood {
 /// Next thing that a job does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Settle client state and decide.
+    /// Resolve the pending client state and decide whether to train.
     Begin,
-    /// Go on with local training, which is done at that time.
+    /// Continue local training until the given time.
     Working(Millis),
     /// Finish local training.
     Trained,
-    /// Pay for the upload: half of the line is written.
+    /// Write the first half of the upload's ledger entry.
     Pay,
-    /// Go on to the offer: all of the line is written.
+    /// Complete the ledger entry and proceed to the upload.
     Paid,
     /// Offer the upload.
     Offer,
@@ -74,9 +74,9 @@ struct Job {
     /// Update that is offered until there is a verdict.
     offered: Option<Box<Pending>>,
     offers: u32,
-    /// Offers in calm times, to a coordinator that could have answered.
+    /// Upload attempts made after faults stopped, while the coordinator could have responded.
     ignored: u32,
-    /// Whether its end is on its way.
+    /// Whether the job's end has been scheduled.
     is_over: bool,
 }
 
@@ -85,16 +85,16 @@ struct Job {
 pub(super) struct Worker {
     pub(super) number: usize,
     pub(super) name: String,
-    /// Number of its deaths.
+    /// The incarnation, which counts crashes.
     pub(super) life: u32,
-    /// Client state as the process has it, once a job has read it.
+    /// The in-memory client state, once a job has loaded it.
     memory: Option<Durable>,
-    /// Client state as the disk has it; kept after the end of the run, for the checks.
+    /// The client state on disk. It is kept after the run ends, for the invariant checks.
     pub(super) disk: Durable,
     /// Client state of a disk that was lost.
     pub(super) ghost: Option<Durable>,
     pub(super) disk_full_until: Millis,
-    /// Rounds that it has heard of, which survives it.
+    /// Number of committed rounds that the worker has seen. It survives crashes.
     pub(super) heard: u64,
     noising: Noising,
     saboteur: Saboteur,
@@ -159,7 +159,7 @@ impl Worker {
         self.memory.get_or_insert_with(|| self.disk.clone())
     }
 
-    /// Feeds the session machine and does what it says.
+    /// Passes an event to the session machine and performs its actions.
     pub(super) fn session(&mut self, world: &mut World, event: Event) {
         let Some(session) = &mut self.session else { return };
         for action in session.handle(event, world.time()) {
@@ -173,7 +173,7 @@ impl Worker {
                 }
                 Action::Begin(id, work) => self.begin(world, id, work),
                 Action::Cancel(id) => self.end(world, id),
-                // Its runs mask nothing.
+                // Simulated runs do not use secure aggregation.
                 Action::Up | Action::Log(..) | Action::Secure(_) | Action::Consent(_) => {}
                 Action::Exit(result) => {
                     world.require("session", result.map_err(|why| format!("{}: {why}", self.name)));
@@ -190,7 +190,7 @@ impl Worker {
                 self.settle(world, *round, *included);
                 Step::End
             }
-            // Its runs know their models, and it caches no data.
+            // Simulated runs need no model discovery, and the worker caches no data.
             Work::Open(_) | Work::Release { .. } => Step::End,
             Work::Forget { .. } => {
                 self.memory = None;
@@ -220,7 +220,7 @@ impl Worker {
         world.after(wait, Happening::Job { worker: self.number, life: self.life, job, step });
     }
 
-    /// The job's end is due; of two reasons to end, the first counts.
+    /// Schedules the end of a job, unless it is already scheduled.
     fn end(&mut self, world: &mut World, id: JobId) {
         if let Some(job) = self.job.as_mut().filter(|job| job.id == id && !job.is_over) {
             job.is_over = true;
@@ -228,8 +228,8 @@ impl Worker {
         }
     }
 
-    /// Writes the client state as `worker::client_state` does: an algorithm without any has no file, and what the
-    /// disk did not take is not believed. Tells whether the disk took it.
+    /// Saves the client state as `worker::client_state` does, and returns whether that succeeded. A stateless
+    /// algorithm writes nothing. If the write fails, the in-memory state is discarded.
     fn save(&mut self, world: &World) -> bool {
         let Some(memory) = self.memory.as_ref().filter(|_| keeps(world)) else { return true };
         let full = world.now < self.disk_full_until;
@@ -241,7 +241,7 @@ impl Worker {
         !full
     }
 
-    /// A job goes on. Vectors are fetched from the coordinator as it stands.
+    /// Runs a job's next step. Vectors are read directly from the coordinator's current store.
     pub(super) fn step(&mut self, world: &mut World, coordinator: &Coordinator, id: JobId, step: Step) {
         let connected = self.is_connected();
         let Some(job) = self.job.as_mut().filter(|job| job.id == id) else { return };
@@ -299,7 +299,7 @@ impl Worker {
             Verdict::Lost { .. } if world.has(Mutation::TrainOnLostState) => self.begin_training(world, id),
             Verdict::Lost { ours } => {
                 let detail = format!("{} has round {ours:?}, counted was {:?}", self.name, order.committed);
-                // An order that was overtaken by the closing of its round finds a state that is ahead of it.
+                // If the round's closing overtook its assignment, the client state is legitimately ahead.
                 let overtaken = ours.is_some() && coordinator.store.counted(&self.name) == ours;
                 if self.ghost.is_none() && !overtaken {
                     world.require("nothing is lost", Err(detail.clone()));
@@ -344,7 +344,7 @@ impl Worker {
         }
     }
 
-    /// A training that takes long says how far it is.
+    /// Reports progress during slow training.
     fn work_on(&mut self, world: &mut World, id: JobId, round: u64, until: Millis) {
         if self.is_connected() {
             world.send_from(self.number, &Parcel::Progress(round, world.now));
@@ -398,7 +398,7 @@ impl Worker {
         self.later(world, id, step, 1);
     }
 
-    /// Writes half of the ledger's line for the upload, or all of it.
+    /// Writes half or all of the upload's ledger entry.
     fn pay(&mut self, world: &mut World, id: JobId, order: &Assignment, whole: bool) {
         let Some(pending) = self.job.as_ref().and_then(|job| job.offered.as_ref()) else { return };
         let is_disk_full = world.now < self.disk_full_until;
@@ -450,7 +450,7 @@ impl Worker {
         Upload { header, values }
     }
 
-    /// Takes the answer to an upload.
+    /// Handles the verdict on an upload.
     pub(super) fn verdict(&mut self, world: &mut World, id: JobId, decision: &Decision) {
         let Some(job) = self.job.as_ref().filter(|job| job.id == id && !job.is_over) else { return };
         let Some(round) = job.offered.as_ref().map(|offered| offered.round) else { return };
@@ -463,13 +463,13 @@ impl Worker {
         self.end(world, id);
     }
 
-    /// Checks a client state that has changed: a round that it contains must be confirmed.
+    /// Checks that the client state contains only confirmed rounds.
     fn check_confirmed(&self, world: &mut World) {
-        // Without rounds, what a worker has is what it was told: see `AsyncUpdates::tell`.
+        // Asynchronous runs check confirmations in `AsyncUpdates::tell` instead.
         if world.spec.asynchronous.is_none() {
             let kept = self.memory.as_ref().unwrap_or(&self.disk);
             let report = &world.report;
-            // Rounds that a restored copy lacks were committed, too.
+            // Rounds that were lost in a restore also count as committed.
             let checked = invariants::confirmed(&self.name, kept, &report.rounds)
                 .or_else(|why| invariants::confirmed(&self.name, kept, &report.undone).map_err(|_| why));
             world.require("confirmed", checked);
@@ -477,20 +477,20 @@ impl Worker {
     }
 }
 
-/// Whether a pending upload must survive its worker: so must one with noise.
+/// Returns whether a pending upload must survive a crash, because it has noise or client state.
 fn keeps(world: &World) -> bool {
     let noisy = world.spec.has_local_noise() || world.spec.has_shares();
     noisy || world.algorithm.has_client_state()
 }
 
-/// Training loss in runs that pay for telling it: a function of what is uploaded.
+/// Returns a stand-in training loss, derived from the upload, for runs that release private metrics.
 fn told_loss(world: &World, upload: &Vectors) -> f64 {
     let told = world.spec.privacy.as_ref().is_some_and(|privacy| privacy.metrics().is_some());
     let first = upload.values().next().and_then(|vector| vector.first()).filter(|_| told);
     first.map_or(0.0, |value| f64::from(value.abs()))
 }
 
-/// Bytes of the vectors end to end, in order of names.
+/// Returns the concatenated bytes of the vectors, in name order.
 fn bytes(vectors: &Vectors) -> Vec<u8> {
     vectors.values().flat_map(|vector| vector.iter().flat_map(|value| value.to_le_bytes())).collect()
 }

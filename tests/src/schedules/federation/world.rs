@@ -1,6 +1,6 @@
-//! Everything around the processes: what the schedule says, time, chance, the network, and the report.
+//! The simulated environment: the schedule, the clock, randomness, the network and the report.
 //!
-//! Coordinator and workers borrow it while they act, and reach each other through it alone.
+//! The coordinator and workers borrow it while they act, and communicate only through it.
 
 use super::{Happening, network::Network};
 use crate::schedules::{Millis, Mutation, Report, Schedule, ScheduleError, Vice, dice::Dice, queue::Queue};
@@ -8,7 +8,7 @@ use algorithms::Algorithm;
 use proto::{names::RunId, spec::RunSpec};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-/// Surroundings of all processes.
+/// The environment shared by all simulated processes.
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) schedule: Schedule,
@@ -17,9 +17,9 @@ pub(super) struct World {
     pub(super) run: RunId,
     pub(super) now: Millis,
     pub(super) queue: Queue<Happening>,
-    /// Chance of the network, of disks and of faults.
+    /// Randomness for the network, disks and faults.
     pub(super) dice: Dice,
-    /// Chance of local training, which must not depend on messages.
+    /// Randomness for local training, kept separate so that it does not depend on message timing.
     pub(super) training: Dice,
     pub(super) network: Network,
     /// Workers whose disk has failed or was lost: they may refuse to train.
@@ -60,22 +60,22 @@ impl World {
         self.schedule.mutation == mutation
     }
 
-    /// Harm that a worker means, if it means any.
+    /// Returns the worker's Byzantine behaviour, if it has one.
     pub(super) fn vice(&self, worker: usize) -> Option<Vice> {
         self.schedule.byzantine.get(worker).copied()
     }
 
-    /// Lets something happen after a while.
+    /// Schedules an event `wait` milliseconds from now.
     pub(super) fn after(&mut self, wait: Millis, happening: Happening) {
         self.queue.push(self.now + wait, happening);
     }
 
-    /// Writes a line of the trail.
+    /// Appends a line to the trace.
     pub(super) fn note(&mut self, line: &str) {
         self.report.note(self.now, line);
     }
 
-    /// Reports the violation of an invariant.
+    /// Records an invariant violation if `checked` is an error.
     pub(super) fn require(&mut self, invariant: &'static str, checked: Result<(), String>) {
         self.report.require(invariant, self.now, checked);
     }

@@ -1,11 +1,12 @@
-//! Accepted updates can be folded: an update that must be rejected never gets as far as the aggregate.
+//! Invariant: an update that must be rejected never reaches the aggregate.
 
 use crate::schedules::Vice;
 
-/// Checks an update of `worker` that is about to be folded; `harmful` is the reason why it must not be.
+/// Checks an update that is about to be accumulated. `harmful` is the worker's behaviour, if it requires
+/// rejection.
 ///
 /// # Errors
-/// If it must be rejected, or a value is not finite.
+/// Fails if the update must be rejected or has a non-finite value.
 pub fn accepted(worker: &str, harmful: Option<Vice>, values: &[f32]) -> Result<(), String> {
     if let Some(vice) = harmful {
         return Err(format!("an update of {worker} was accepted, which does {vice:?}"));

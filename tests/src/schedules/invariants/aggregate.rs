@@ -1,14 +1,14 @@
-//! The aggregate is a function of the set of accepted updates: not of their order, of repetitions, or
-//! of anything that was rejected.
+//! Invariant: the aggregate depends only on the set of accepted updates. Their order, duplicates and rejected
+//! updates have no effect.
 
 use algorithms::Vectors;
 
-/// `mean` is what the round is closed with, `again` the mean of the accepted updates, folded anew in
-/// order of names; `counted` are the participants that are announced, `accepted` those that were told
-/// so, both in order of names.
+/// Compares the round's `mean` with `again`, which is recomputed from the accepted updates in name order.
+/// `counted` lists the announced participants and `accepted` the workers whose updates were accepted, both
+/// sorted by name.
 ///
 /// # Errors
-/// If the names differ, or a bit of the means.
+/// Fails if the names differ or the means are not bit-identical.
 pub fn aggregate(
     mean: &Vectors,
     again: &Vectors,

@@ -1,25 +1,25 @@
-//! No wait without an end: whatever and whomever the round machine waits for, a timer will end it, or
-//! it was said what is missing.
+//! Invariant: whenever the round machine waits, either a timer will end the wait or the reason has been
+//! published.
 
 use crate::schedules::Millis;
 use coordinator::machine::{Phase, Token};
 use std::collections::BTreeSet;
 
-/// Knowledge of the machine's surroundings.
+/// Coordinator state outside the machine that the check needs.
 #[derive(Debug, Clone)]
 pub struct Outside<'a> {
     /// Whether a commit is on its way to the disk.
     pub committing: bool,
-    /// Whether it was published which workers are missing, since the last round opened.
+    /// Whether a `Waiting` event was published since the last round opened.
     pub said_waiting: bool,
     /// Workers that the round waits for and that are not connected.
     pub lost: Vec<&'a str>,
 }
 
-/// The machine stands in `phase` of `round`; `timers` are those that will go off.
+/// Checks that `phase` of `round` will end, given the pending `timers`.
 ///
 /// # Errors
-/// If nothing will end the phase.
+/// Fails if nothing will end the phase.
 pub fn armed(
     phase: &Phase,
     round: u64,
@@ -35,7 +35,7 @@ pub fn armed(
         Phase::Closing => any(&|token| matches!(token, Token::Closing { round: of } if *of == round)),
         Phase::Committing => outside.committing,
         Phase::Waiting => outside.said_waiting,
-        // The coordinator's own evaluation ends it, or an operator.
+        // Central evaluation or an operator ends these phases.
         Phase::Judging | Phase::Paused | Phase::Ended(_) => true,
     };
     let given_up = |lost: &str| any(&|token| matches!(token, Token::Rejoin { worker, .. } if worker == lost));

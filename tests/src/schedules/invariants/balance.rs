@@ -1,13 +1,13 @@
-//! Both sides count the same: the mean of the workers' states equals the server's vector (SCAFFOLD:
-//! `mean c_i = c`; FedDyn: `mean h_i = H`). An update counted on one side only is a bias for ever.
+//! Invariant: the mean of the workers' states equals the server's vector (SCAFFOLD: `mean c_i = c`, FedDyn:
+//! `mean h_i = H`). An update applied on only one side would bias the run permanently.
 
 use algorithms::Vector;
 use worker::client_state::Durable;
 
-/// Largest gap of an element. The states are sums of `f32`.
+/// Maximum difference per element, which allows for `f32` rounding.
 const TOLERANCE: f64 = 1e-4;
 
-/// The state that a worker will have once it hears which of its rounds was counted last.
+/// Returns the state that a worker will have once it learns its last aggregated round.
 pub fn settled(durable: &Durable, committed: Option<u64>) -> Durable {
     let mut durable = durable.clone();
     if let Some(round) = durable.pending.as_ref().map(|pending| pending.round) {
@@ -16,11 +16,11 @@ pub fn settled(durable: &Durable, committed: Option<u64>) -> Durable {
     durable
 }
 
-/// `states` are the settled states of all members of the run, with the last round that counted each;
-/// `name` is that of the vector on both sides.
+/// Compares the server's vector `name` with the mean over `states`. Each entry is a member's settled state
+/// and its last aggregated round.
 ///
 /// # Errors
-/// If a state misses its last counted round, or the mean is not the server's vector to 1e-4.
+/// Fails if a state lacks its last aggregated round, or if the mean is off by more than 1e-4.
 pub fn balance(name: &str, server: &Vector, states: &[(Durable, Option<u64>)]) -> Result<(), String> {
     if let Some((durable, committed)) = states.iter().find(|(durable, committed)| durable.round != *committed)
     {

@@ -1,4 +1,4 @@
-//! Every wait has an end: a run is finished within a bound after the faults stopped.
+//! Invariant: a run finishes within a bounded time after the faults stop.
 
 use crate::schedules::{Report, Schedule};
 

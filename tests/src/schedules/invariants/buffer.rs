@@ -1,5 +1,5 @@
-//! Without rounds: an update is counted once in a whole run, is as old as it is said to be, and whoever was
-//! told that its update counts is told the truth.
+//! Invariants of asynchronous runs: each update is aggregated once, with the correct staleness, and no
+//! confirmed update is lost.
 
 use coordinator::machine::{AsyncState, Buffered};
 use std::collections::BTreeSet;
@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 /// Updates by worker and the version that they were trained on.
 pub type Counted = BTreeSet<(String, u64)>;
 
-/// Version `round` is committed from `buffer`; `before` are the updates of all earlier ones, over all lives
-/// of the coordinator.
+/// Checks the `buffer` from which version `round` is committed. `before` holds the updates of all earlier
+/// versions, across coordinator restarts.
 ///
 /// # Errors
-/// If an update is counted again, is too old, or has another age than the one that weighs it.
+/// Fails if an update is aggregated twice, is too stale, or has the wrong staleness.
 pub fn counted(round: u64, buffer: &[Buffered], before: &Counted, max_staleness: u64) -> Result<(), String> {
     let mut all = before.clone();
     for Buffered { worker, version, staleness, .. } in buffer {
@@ -28,10 +28,10 @@ pub fn counted(round: u64, buffer: &[Buffered], before: &Counted, max_staleness:
     if buffer.is_empty() { Err(format!("version {round} is made of nothing")) } else { Ok(()) }
 }
 
-/// A worker hears that its update is durable: it is in a committed version, or in the buffer on the disk.
+/// Checks that an update confirmed to its worker is in a committed version or in the stored buffer.
 ///
 /// # Errors
-/// If it is in neither.
+/// Fails if it is in neither.
 pub fn told(worker: &str, version: u64, counted: &Counted, disk: &AsyncState) -> Result<(), String> {
     let in_buffer = disk.buffer.iter().any(|one| one.worker == worker && one.version == version);
     if in_buffer || counted.contains(&(worker.to_owned(), version)) {
@@ -40,10 +40,10 @@ pub fn told(worker: &str, version: u64, counted: &Counted, disk: &AsyncState) ->
     Err(format!("{worker} was told that its update on version {version} counts, and the disk has none"))
 }
 
-/// Checks at the end of a run that every update that was told to count does, or waits in the last buffer.
+/// Checks at the end of a run that every confirmed update was aggregated or is in the final buffer.
 ///
 /// # Errors
-/// With the first that was lost.
+/// Names the first lost update.
 pub fn nothing_lost(told: &Counted, counted: &Counted, last: &[Buffered]) -> Result<(), String> {
     let waits = |(worker, version): &&(String, u64)| {
         last.iter().any(|one| one.worker == *worker && one.version == *version)

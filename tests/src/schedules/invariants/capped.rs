@@ -1,13 +1,13 @@
-//! Nobody takes part more often than was paid for, nor sooner again.
+//! Invariant: no worker participates more often, or at shorter intervals, than the privacy accounting
+//! assumes.
 
 use crate::schedules::Committed;
 use std::collections::BTreeMap;
 
-/// The committed rounds, against a cap: `most` is the largest number of rounds of one worker, `separation` the
-/// smallest distance of two of them.
+/// Checks that each worker is in at most `most` committed rounds, at least `separation` rounds apart.
 ///
 /// # Errors
-/// If a worker was counted beyond it.
+/// Fails if a worker exceeds either limit.
 pub fn capped(rounds: &[Committed], most: u64, separation: u64) -> Result<(), String> {
     let mut counted: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for committed in rounds {

@@ -1,13 +1,13 @@
-//! Client state follows confirmation: a worker's state contains a round only if the coordinator's
-//! disk has committed that round with this worker's update.
+//! Invariant: a worker's client state includes a round only if the coordinator durably committed that round
+//! with the worker's update.
 
 use crate::schedules::Committed;
 use worker::client_state::Durable;
 
-/// The state of `worker`, against every committed round.
+/// Checks the state of `worker` against the committed rounds.
 ///
 /// # Errors
-/// If the state contains a round that is not durable or did not count the worker.
+/// Fails if the state includes a round that is not durable or did not aggregate the worker's update.
 pub fn confirmed(worker: &str, durable: &Durable, rounds: &[Committed]) -> Result<(), String> {
     let Some(round) = durable.round else { return Ok(()) };
     let included = |committed: &Committed| {

@@ -1,9 +1,10 @@
-//! A sum of noise shares is released only if enough of them have arrived: fewer hide less than was paid for.
+//! Invariant: a sum is released only with enough noise shares. Fewer shares would give less privacy than the
+//! ledger records.
 
-/// `participants` of a round, against the number of shares that its noise is counted on.
+/// Checks that a round has at least the number of shares that the accounting assumes.
 ///
 /// # Errors
-/// If there are fewer.
+/// Fails if `participants` is below `least`.
 pub fn enough(participants: usize, least: u64) -> Result<(), String> {
     if participants as u64 >= least {
         return Ok(());

@@ -1,4 +1,5 @@
-//! In secure rounds no update is seen but in one sum of at least `least`, all of the same model.
+//! Invariant: under secure aggregation, an update is revealed only within one sum of at least `least`
+//! updates, all trained on the same model.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +14,12 @@ pub struct HiddenUpdate {
     pub task: u8,
 }
 
-/// Checks all that a coordinator can compute: `sums` has, for each independent combination of what it was sent that is
-/// free of masks, how often each update is in it. `least`: fewest updates of workers that are not on its side.
+/// Checks everything that the coordinator can compute. Each entry of `sums` is an independent, mask-free
+/// linear combination of uploads, given as updates with their coefficients. `least` is the minimum number of
+/// honest updates per sum.
 ///
 /// # Errors
-/// If one worker's update can be told from the others.
+/// Fails if the sums could reveal an individual update.
 pub fn hidden(sums: &[Vec<(HiddenUpdate, i64)>], least: usize) -> Result<(), String> {
     let mut summed = BTreeSet::new();
     for sum in sums {

@@ -1,14 +1,14 @@
-//! A ledger never gives back what was released: not when the coordinator's folder is put back from an older copy, whose
-//! ledger lacks the later releases.
+//! Invariant: spent privacy budget is never refunded, even if the coordinator is restored from a backup that
+//! lacks later releases.
 
 use crate::schedules::Committed;
 use privacy::Ledger;
 
-/// A worker has greeted the coordinator that has heard of `heard` rounds: the ledger has those of the present history,
-/// and those that the copy lacks.
+/// Checks the ledger after a worker that has seen `heard` rounds connects. It must cover the current history
+/// and the rounds lost in the restore.
 ///
 /// # Errors
-/// If the ledger has fewer releases.
+/// Fails if the ledger has too few releases.
 pub fn kept(ledger: &Ledger, rounds: &[Committed], undone: &[Committed], heard: u64) -> Result<(), String> {
     let lost = undone.iter().filter(|committed| committed.round < heard).count();
     let released = (rounds.len() + lost) as u64;

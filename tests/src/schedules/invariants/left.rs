@@ -1,13 +1,13 @@
-//! Nothing leaves a worker that adds noise before it is paid for and cannot be made anew: its ledger has one
-//! line of exactly these bytes, its disk has them, and of one local run no other bytes ever leave.
+//! Invariants for workers that add noise: an upload is charged to the ledger exactly once and stored on disk
+//! before it is sent, and a local run never yields two different uploads.
 
 use privacy::{Journal, journal::Entry};
 use proto::digest::Digest;
 
-/// An upload that leaves, against the worker's ledger as the disk has it.
+/// Checks an outgoing upload against the worker's stored ledger.
 ///
 /// # Errors
-/// If the ledger does not have it, has it twice, or cannot be read any more.
+/// Fails if the upload is missing or duplicated in the ledger, or if the ledger is unreadable.
 pub fn left(worker: &str, digest: &Digest, ledger: &str) -> Result<(), String> {
     let journal = Journal::parse(ledger).map_err(|error| format!("the ledger of {worker}: {error}"))?;
     let name = digest.to_string();
@@ -19,11 +19,11 @@ pub fn left(worker: &str, digest: &Digest, ledger: &str) -> Result<(), String> {
     }
 }
 
-/// An upload that leaves, against what the disk has (`stored`) and against what left before for the same round
-/// of the same basis (`earlier`).
+/// Checks an outgoing upload against the copy on disk (`stored`) and any `earlier` upload for the same round
+/// and basis.
 ///
 /// # Errors
-/// If it could be lost and made again with other noise, or was.
+/// Fails if the upload was, or could be, regenerated with different noise.
 pub fn sealed(
     worker: &str,
     digest: &Digest,

@@ -1,12 +1,13 @@
-//! The event log is the operator's truth: numbered without gaps, and every committed round is in it
-//! once, in order.
+//! Invariant: the event log has consecutive sequence numbers and records every committed round once, in
+//! order.
 
 use proto::event::RunEvent;
 
-/// `lines` are what the disk has; `committed` is how many rounds it has.
+/// Checks the stored events, given that `committed` rounds are durable.
 ///
 /// # Errors
-/// If a number is missing or repeated, or a round is announced twice, too early or out of order.
+/// Fails if a sequence number is missing or repeated, or if a round is announced twice, too early or out of
+/// order.
 pub fn log(lines: &[(u64, RunEvent)], committed: usize) -> Result<(), String> {
     let mut rounds = 0;
     for (expected, (sequence, event)) in (0_u64..).zip(lines) {

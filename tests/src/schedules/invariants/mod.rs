@@ -1,5 +1,5 @@
-//! Invariants that hold whatever goes wrong: one file per invariant, each a function that says what is
-//! wrong. [`crate::schedules::run`] checks all but `hidden`, `replay` and `undisturbed` while a run goes on.
+//! Invariants that must hold under any fault. Each is a function that returns a description of the violation.
+//! [`crate::schedules::run`] checks all but `hidden`, `replay` and `undisturbed` during a run.
 
 mod accepted;
 mod aggregate;

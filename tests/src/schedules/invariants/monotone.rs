@@ -1,11 +1,11 @@
-//! Rounds are monotone: every round is committed once, in order, without gaps, whoever restarts.
+//! Invariant: rounds are committed exactly once and consecutively, despite restarts.
 
 use crate::schedules::Committed;
 
-/// `next` is the round that the disk takes after `rounds`.
+/// Checks the round `next`, which is about to be committed after `rounds`.
 ///
 /// # Errors
-/// If it is not the one after the last.
+/// Fails if it does not directly follow the last one.
 pub fn monotone(rounds: &[Committed], next: u64) -> Result<(), String> {
     let expected = rounds.last().map_or(0, |last| last.round + 1);
     if next == expected {

@@ -1,32 +1,31 @@
-//! Noise hides one sum, once: the same sum gets the same noise whenever a round is tried again (two
-//! noises on one sum would have to be paid for twice), and two different sums never share a noise (their
-//! difference would be bare). So do the small sums that go with it: the count of those within the norm, by
-//! which the norm moves, and the metrics.
+//! Invariant: a retried round adds the same noise to the same sum, and different sums never share noise. Two
+//! noise samples on one sum would cost twice the budget, and shared noise would cancel in the difference of
+//! two sums. The same applies to the adaptive clipping count and to the metrics.
 //!
-//! Noise that is correlated over rounds is another matter: it is paid for once for all rounds, and belongs to
-//! a round and not to its sum, or the noise of later rounds would not cancel it.
+//! Correlated noise is different. It is charged once for all rounds and is tied to the round, not the sum, so
+//! that later rounds can cancel it.
 
 use privacy::metrics::NoisyMetrics;
 
-/// A sum that got noise.
+/// A record of one noised sum.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Noised {
     /// The round.
     pub round: u64,
-    /// The sum before.
+    /// The sum without noise.
     pub sum: Vec<i64>,
     /// Noise that was added.
     pub noise: Vec<i64>,
     /// The norm that follows from the noisy count.
     pub norm: f64,
-    /// Metrics that are told of the round.
+    /// The noisy metrics released for the round.
     pub told: Option<NoisyMetrics>,
 }
 
-/// Compares `next` with all that came before it, in any life of the coordinator.
+/// Compares `next` with all earlier releases, across coordinator restarts.
 ///
 /// # Errors
-/// If the noise is new where it must not be, or not new where it must be.
+/// Fails if the same sum gets different noise, or different sums get the same noise.
 pub fn noise(before: &[Noised], next: &Noised) -> Result<(), String> {
     let Noised { round, sum, noise, norm, told } = next;
     for old in before {
@@ -47,10 +46,11 @@ pub fn noise(before: &[Noised], next: &Noised) -> Result<(), String> {
     Ok(())
 }
 
-/// Compares noise that is correlated over rounds; `straight` is that of a run without interruptions.
+/// Checks correlated noise. `straight` is the round's noise in an uninterrupted run.
 ///
 /// # Errors
-/// If a round got another noise than the strategy has for it, or that of another round.
+/// Fails if the round's noise differs from `straight` or from an earlier attempt, or repeats another round's
+/// noise.
 pub fn correlated(before: &[Noised], next: &Noised, straight: &[i64]) -> Result<(), String> {
     let Noised { round, noise, .. } = next;
     if noise != straight {

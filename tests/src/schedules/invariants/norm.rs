@@ -1,12 +1,12 @@
-//! The norm to which workers clip is a release, too, where it follows a quantile of their updates: in a round
-//! they hear that of the last round which is durable and paid for, and of none that is not.
+//! Invariant: an adaptive clipping norm is itself a private release, so workers receive only the norm derived
+//! from rounds that are durable and charged.
 
 use std::collections::BTreeMap;
 
-/// The norm that a worker hears in a round, against those that the committed rounds have led to.
+/// Checks the norm sent to a worker against the norms derived from the committed rounds.
 ///
 /// # Errors
-/// If it is another one.
+/// Fails if they differ.
 pub fn norm(round: u64, told: f64, released: &BTreeMap<u64, f64>) -> Result<(), String> {
     match released.get(&round) {
         Some(norm) if norm.to_bits() == told.to_bits() => Ok(()),

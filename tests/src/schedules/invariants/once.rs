@@ -1,11 +1,11 @@
-//! An update is counted once per round and worker.
+//! Invariant: each worker's update is aggregated at most once per round.
 
 use std::collections::BTreeSet;
 
-/// `participants` are said to be counted; `folded` is how many uploads each accumulator holds.
+/// Compares the announced `participants` with `folded`, the number of uploads in each accumulator.
 ///
 /// # Errors
-/// If a worker is counted twice, or an accumulator holds more or fewer uploads than are counted.
+/// Fails if a worker is listed twice or the numbers differ.
 pub fn once(participants: &[String], folded: &[usize]) -> Result<(), String> {
     let distinct: BTreeSet<&String> = participants.iter().collect();
     if distinct.len() != participants.len() {

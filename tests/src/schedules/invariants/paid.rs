@@ -1,13 +1,13 @@
-//! Never a release that is not in the ledger, and no release in it twice.
+//! Invariant: every release appears in the privacy ledger exactly once.
 
 use crate::schedules::Committed;
 use privacy::journal::Entry;
 
-/// The committed rounds of `run`, against what the ledger has on the same disk: a line for each, or, with
-/// `before`, one line for all of them together.
+/// Checks that the ledger has one entry per committed round of `run`. If `before` is set, a single entry
+/// covers all rounds.
 ///
 /// # Errors
-/// If a model was released that nobody paid for, or was paid for twice.
+/// Fails if a release was not charged, or was charged twice.
 pub fn paid(rounds: &[Committed], ledger: &[Entry], run: &str, before: bool) -> Result<(), String> {
     let lines = |round: u64| {
         let of = |entry: &&Entry| matches!(entry, Entry::Released { run: r, round: n, .. } if r == run && *n == round);

@@ -1,11 +1,11 @@
-//! Nobody is left out early: a round closes without a worker that it waits for at its deadline only.
+//! Invariant: a round does not close before its deadline while it is still waiting for a worker.
 
 use crate::schedules::Millis;
 
-/// A round closes `now`; `awaited` are the workers that have not answered.
+/// Checks a round that closes at `now`. `awaited` lists the workers that have not responded.
 ///
 /// # Errors
-/// If the deadline has not come.
+/// Fails if a worker is still awaited and the deadline has not passed.
 pub fn patient(awaited: &[&str], now: Millis, deadline: Millis) -> Result<(), String> {
     if awaited.is_empty() || now >= deadline {
         return Ok(());

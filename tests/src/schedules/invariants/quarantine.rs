@@ -1,11 +1,11 @@
-//! Whoever is rejected again and again is in quarantine.
+//! Invariant: a worker that is repeatedly rejected is quarantined.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `strikes` are rejections in a row for a fault, by worker; `after` is how many are too many.
+/// Checks each worker's consecutive at-fault rejections (`strikes`) against the limit `after`.
 ///
 /// # Errors
-/// If a worker has too many and is not in `quarantine`.
+/// Fails if a worker has reached the limit and is not in `quarantine`.
 pub fn quarantine(
     strikes: &BTreeMap<String, u32>,
     after: u32,

@@ -1,11 +1,11 @@
-//! Equal seeds give equal bytes: events, times, models.
+//! Invariant: the same seed reproduces the same events, times and models.
 
 use crate::schedules::Report;
 
-/// Two runs of the same schedule.
+/// Compares two runs of the same schedule.
 ///
 /// # Errors
-/// If they differ in anything.
+/// Fails if the reports differ.
 pub fn replay(first: &Report, second: &Report) -> Result<(), String> {
     if first == second {
         return Ok(());

@@ -1,13 +1,12 @@
-//! Slow is not stuck: a worker is said to be stuck only if it is connected and its progress stands
-//! still.
+//! Invariant: a worker is reported as stuck only if it is connected and makes no progress.
 
 use crate::schedules::Millis;
 
-/// The log names `worker`; `still` is for how long its progress has stood still (`None`: it is not
-/// connected), `limit` from when on that means stuck.
+/// Checks how the log classifies `worker`. `still` is the time since its last progress, or `None` if it is
+/// disconnected. A worker is stuck once `still` reaches `limit`.
 ///
 /// # Errors
-/// If the log says of a slow or lost worker that it is stuck, or does not say it of one that is.
+/// Fails if `stuck` does not match that definition.
 pub fn stragglers(worker: &str, stuck: bool, still: Option<Millis>, limit: Millis) -> Result<(), String> {
     let is_stuck = still.is_some_and(|still| still >= limit);
     if stuck == is_stuck {

@@ -1,14 +1,15 @@
-//! Without rounds, too: no wait without an end, and no more models on the disk than somebody needs.
+//! Invariants of asynchronous runs: every wait has a timeout, and exactly the model versions still needed are
+//! stored.
 
 use crate::schedules::Millis;
 use coordinator::machine::{AsyncState, Phase, Token};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The machine of a run without rounds stands in `phase` of version `round`; `timers` are those that will go
-/// off, `said` whether it was published that somebody is missing.
+/// Checks that version `round` will make progress, given the pending `timers`. `said` is whether a `Waiting`
+/// event was published.
 ///
 /// # Errors
-/// If nothing will end a task, or nobody trains and nothing will change that.
+/// Fails if a task has no timeout, or if no worker is training and nothing will change that.
 pub fn tasks(
     phase: &Phase,
     round: u64,
@@ -36,11 +37,11 @@ pub fn tasks(
     Ok(())
 }
 
-/// The older models that the disk keeps are those of tasks and buffered updates, and all of them are there:
-/// `versions` by number, `here` whether a model can be fetched.
+/// Checks that the stored `versions` are exactly those used by tasks and buffered updates. `here` returns
+/// whether a model can be fetched.
 ///
 /// # Errors
-/// If a model is kept that nobody needs, or one is missing.
+/// Fails if an unneeded model is kept or a needed one is missing.
 pub fn versions<D: Copy>(
     versions: &BTreeMap<u64, D>,
     async_state: &AsyncState,

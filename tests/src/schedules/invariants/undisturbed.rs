@@ -1,5 +1,5 @@
-//! Faults leave no trace in the model: when every worker takes part in the end, the vectors of every
-//! round are those of a run without faults, bit for bit.
+//! Invariant: if every worker eventually takes part, each round's vectors are bit-identical to those of a run
+//! without faults.
 
 use crate::schedules::Report;
 

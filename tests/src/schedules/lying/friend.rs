@@ -1,4 +1,4 @@
-//! Keys that a lying coordinator has: those of a worker on its side, or of one that it has invented.
+//! Keys controlled by a malicious coordinator, which belong to a colluding worker or to a fake (Sybil) one.
 
 use super::{RUN, sums::Tag};
 use masks::{
@@ -8,13 +8,13 @@ use masks::{
 };
 use std::collections::BTreeMap;
 
-/// A member of circles that tells the coordinator everything, and forgets at once what it has done.
+/// A stateless masking group member that shares everything with the coordinator.
 #[derive(Debug, Clone)]
 pub(super) struct Friend {
     pub(super) name: String,
-    /// Both of its keys follow from it.
+    /// Seed for both of its keys.
     key: Digest,
-    /// Secret that it believes to be the owners'.
+    /// The federation secret that it uses, which may be a wrong guess.
     federation: FederationSecret,
 }
 
@@ -35,17 +35,17 @@ impl Friend {
         Introduction::new(RUN, &self.name, &self.mask_key(), &self.vouching_key())
     }
 
-    /// An introduction with its mask key under another worker's name and signature.
+    /// Forges an introduction with this member's mask key and another worker's name and signature.
     pub(super) fn pose_as(&self, other: &Introduction) -> Introduction {
         Introduction { mask_key: *self.mask_key().public(), ..other.clone() }
     }
 
-    /// Its index in a circle, if its mask key stands there.
+    /// Returns its index in the masking group, if the group lists its mask key.
     pub(super) fn index(&self, circle: &Circle) -> Option<usize> {
         circle.index(&self.name).filter(|at| circle.members()[*at].mask_key == *self.mask_key().public())
     }
 
-    /// The mask that it would share with another member, as the specification has it.
+    /// Returns the tag of its pairwise mask with another member, computed from the specification.
     pub(super) fn mask_with(&self, circle: &Circle, other: usize) -> Option<Tag> {
         let pair = self.mask_key().pair(&circle.members()[other].mask_key, &self.federation)?;
         let keyed = |key: &Digest, purpose: &str, message: &[u8]| {
@@ -55,7 +55,7 @@ impl Friend {
         keyed(&keyed(&pair, "mask", circle.id()), "tag", &[]).first_chunk().copied()
     }
 
-    /// A participant without a past or a demand, who has met a circle.
+    /// Creates a participant that has joined the group, with no history and a permissive policy.
     fn participant(&self, circle: &Circle) -> Participant {
         let mask_key = self.mask_key();
         let vouching_key = self.vouching_key();
@@ -68,7 +68,7 @@ impl Friend {
         participant
     }
 
-    /// An upload of zeros for a circle.
+    /// Returns a masked all-zero upload for the group.
     pub(super) fn mask(&self, circle: &Circle) -> Option<Masked> {
         let round = circle.terms().round;
         let task = circle.terms().task;
@@ -79,7 +79,7 @@ impl Friend {
         }
     }
 
-    /// Its vote for a set, whatever it has voted for before.
+    /// Votes for a set, regardless of earlier votes.
     pub(super) fn vote(&self, circle: &Circle, salts: &BTreeMap<usize, Salt>) -> Option<Signature> {
         let asked = Event::Close { round: circle.terms().round, salts: salts.clone() };
         match self.participant(circle).handle(asked).pop()? {

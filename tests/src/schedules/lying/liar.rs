@@ -1,4 +1,4 @@
-//! A coordinator that asks workers for whatever it likes, and keeps everything that they send.
+//! A malicious coordinator that sends arbitrary requests to workers and records every response.
 
 use super::{
     RUN,
@@ -24,37 +24,37 @@ use worker::secure::{Secure, SecureFault, SecureRounds, fingerprint};
 /// Integers in an update.
 const LENGTH: usize = 1;
 
-/// Who is there, and whom the owners trust.
+/// The workers in an attack scenario and their trust settings.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Cast {
     /// Honest workers.
     pub(super) honest: usize,
-    /// Workers on the coordinator's side, whom the owners know as well. They tell it the owners' secret.
+    /// Number of colluding workers. The site owners trust them, and they leak the federation secret.
     pub(super) colluding: usize,
-    /// Whether owners name all whom they know; otherwise a worker remembers whom it meets first.
+    /// Whether owners list all trusted keys. Otherwise workers trust keys on first use.
     pub(super) is_closed: bool,
 }
 
 impl Cast {
-    /// Fewest updates in a sum, as the owners want it.
+    /// Returns the minimum number of updates per sum that the owners require.
     pub(super) fn least(&self) -> usize {
         3.max(self.colluding + 2)
     }
 }
 
-/// A lie, or an accident, by which a worker might forget what binds it.
+/// A false message or an accident that might make a worker forget its commitments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lie {
     Nothing,
     Restart,
     RoundClosed,
     RunOver,
-    /// The coordinator announces another history, and then its own again.
+    /// The coordinator announces a different history id and then switches back.
     OtherHistory,
 }
 
 impl Lie {
-    /// Those that tricks draw at random.
+    /// The variants that attacks sample at random.
     pub(super) const ALL: [Self; 4] = [Self::Nothing, Self::Restart, Self::RoundClosed, Self::RunOver];
 }
 
@@ -79,15 +79,15 @@ struct Upload {
     from: String,
     /// Number of that worker, if it is honest.
     worker: Option<usize>,
-    /// Circle that it was masked for.
+    /// Index of the masking group that it was masked for.
     circle: usize,
     task: Digest,
-    /// Whatever makes this update another one than the worker's others for that task.
+    /// Distinguishes different updates from the same worker for the same task.
     change: u8,
     masked: Masked,
 }
 
-/// A set of uploads that the coordinator would like to open.
+/// A set of uploads that the coordinator tries to unmask.
 #[derive(Debug, Clone)]
 pub(super) struct WantedSum {
     pub(super) circle: usize,
@@ -96,7 +96,7 @@ pub(super) struct WantedSum {
     votes: BTreeMap<usize, Signature>,
 }
 
-/// The coordinator.
+/// The malicious coordinator and the workers that it attacks.
 pub(super) struct Liar {
     pub(super) dice: Dice,
     run: RunId,
@@ -104,14 +104,14 @@ pub(super) struct Liar {
     pub(super) friends: Vec<Friend>,
     circles: Vec<Circle>,
     uploads: Vec<Upload>,
-    /// Helpers that gave their share of a secret of an upload.
+    /// For each secret of each upload, the helpers that revealed their share.
     shares: BTreeMap<(usize, Secret), BTreeSet<usize>>,
-    /// Shares that nobody has asked for.
+    /// Number of shares revealed without being requested.
     unasked: usize,
 }
 
 impl Liar {
-    /// Secret of the workers' owners.
+    /// The federation secret.
     pub(super) const SECRET: FederationSecret = FederationSecret([9; 32]);
 
     pub(super) fn new(seed: u64, cast: Cast) -> Self {
@@ -150,7 +150,7 @@ impl Liar {
         }
     }
 
-    /// A number below `sides`.
+    /// Returns a random number below `sides`.
     pub(super) fn roll(&mut self, sides: usize) -> usize {
         (self.dice.unit() * sides as f64) as usize
     }
@@ -165,7 +165,8 @@ impl Liar {
         workers.into_iter().map(introduce).collect()
     }
 
-    /// Makes up a circle; `None` if no worker would read its members. `sizes`: other ones than its members make.
+    /// Creates a masking group and returns its index, or `None` if the group is invalid. `sizes` overrides
+    /// the default parameters.
     pub(super) fn draw(
         &mut self,
         round: u64,
@@ -190,7 +191,8 @@ impl Liar {
         &self.circles[circle]
     }
 
-    /// Orders a worker to train on a task, and to mask its update for a circle. Another `change` is another update.
+    /// Asks a worker for an update on `task`, masked for a group. Each value of `change` stands for a
+    /// different update.
     pub(super) fn ask_for_an_upload(
         &mut self,
         worker: usize,
@@ -218,7 +220,7 @@ impl Liar {
         }))
     }
 
-    /// Uploads of all members of a circle that do not refuse, those on the coordinator's side included.
+    /// Collects uploads from all group members that do not refuse, including colluders.
     pub(super) fn collect(&mut self, circle: usize) -> Vec<usize> {
         let task = self.circles[circle].terms().task;
         let names: Vec<String> = self.workers.iter().map(|worker| worker.name.clone()).collect();
@@ -240,7 +242,7 @@ impl Liar {
         uploads
     }
 
-    /// A set of these uploads, of which each member has at most one.
+    /// Builds a set from these uploads, with at most one per member.
     pub(super) fn plan(&self, circle: usize, uploads: &[usize]) -> WantedSum {
         let place = |at: &usize| Some((self.circles[circle].index(&self.uploads[*at].from)?, *at));
         WantedSum { circle, uploads: uploads.iter().filter_map(place).collect(), votes: BTreeMap::new() }
@@ -252,7 +254,7 @@ impl Liar {
         plan.uploads.iter().map(|(index, at)| (*index, salt(*at))).collect()
     }
 
-    /// Asks a worker for its vote. Those on the coordinator's side vote for everything.
+    /// Asks a worker for its vote. Colluders vote for every set.
     pub(super) fn ask_for_a_vote(&mut self, worker: usize, plan: &mut WantedSum) {
         let salts = self.salts(plan);
         let circle = &self.circles[plan.circle];
@@ -269,7 +271,8 @@ impl Liar {
         plan.votes.extend(voted.map(|signature| (number, signature)));
     }
 
-    /// Asks a worker for its shares: with the votes that there are, then with forged ones in the place of others.
+    /// Asks a worker for its shares, first with the real votes and then with forged ones in place of the
+    /// missing votes.
     pub(super) fn ask_for_shares(&mut self, worker: usize, plan: &WantedSum) {
         let circle = &self.circles[plan.circle];
         let uploads = &self.uploads;
@@ -331,7 +334,7 @@ impl Liar {
         (0..self.workers.len()).for_each(|worker| self.lie_to(worker, lie, round));
     }
 
-    /// Puts a worker back to a copy of its disk that has its keys and not what it did with them.
+    /// Restores a worker from a backup that has its keys but no record of their use.
     pub(super) fn set_back(&mut self, worker: usize) {
         let record = self.workers[worker].dir.path().join(format!("secure/{RUN}.record"));
         fs::remove_file(record).expect("it has taken part");
@@ -343,13 +346,14 @@ impl Liar {
         self.unasked
     }
 
-    /// Masks that the coordinator can compute: those of its friends, and those of which it has shares enough.
+    /// Returns the masks that the coordinator can compute: those of colluders, and those with enough revealed
+    /// shares.
     fn known(&self) -> BTreeSet<Tag> {
         let mut known = BTreeSet::new();
         for (at, upload) in self.uploads.iter().enumerate().filter(|(_, upload)| upload.worker.is_some()) {
             let circle = &self.circles[upload.circle];
             let (index, tags) = self.tags(upload);
-            // A friend that has the same mask can open what was sealed for it, too.
+            // A colluder with the same mask can also decrypt the shares sealed for it.
             let mut helpers = BTreeSet::new();
             for friend in &self.friends {
                 let mask = friend.index(circle).zip(friend.mask_with(circle, index));
@@ -369,7 +373,7 @@ impl Liar {
         known
     }
 
-    /// Index of the member that sent an upload, and the masks on it by the neighbour that has them, too.
+    /// Returns the sender's index and the upload's mask tags, keyed by the neighbour that shares each mask.
     fn tags(&self, upload: &Upload) -> (usize, BTreeMap<Option<usize>, Tag>) {
         let circle = &self.circles[upload.circle];
         let index = circle.index(&upload.from).expect("a member sent it");
@@ -377,7 +381,7 @@ impl Liar {
         (index, with.zip(read(circle, &upload.masked).receipt().tags).collect())
     }
 
-    /// How often each honest worker's update is in all that the coordinator can compute.
+    /// Returns each sum that the coordinator can compute, as coefficients of the honest updates.
     pub(super) fn sums(&self) -> Vec<Vec<(HiddenUpdate, i64)>> {
         let row = |(update, upload): (usize, &Upload)| {
             let (index, tags) = self.tags(upload);
@@ -402,12 +406,12 @@ fn read<'a>(circle: &Circle, masked: &'a Masked) -> Sealed<'a> {
     Sealed::read(circle, &masked.sealed).expect("circles of a set have one size")
 }
 
-/// Number of a member among the helpers.
+/// Returns a member's index among the helpers.
 fn number(circle: &Circle, index: usize) -> Option<usize> {
     circle.helping().binary_search(&index).ok()
 }
 
-/// What a worker gives, unless it refuses.
+/// Converts a worker's refusal to `None`, and panics on a disk error.
 fn refusable<T>(given: Result<T, SecureFault>) -> Option<T> {
     match given {
         Err(SecureFault::Disk(error)) => panic!("{error}"),

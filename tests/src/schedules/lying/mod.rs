@@ -1,12 +1,13 @@
-//! Secure rounds under a coordinator that lies to workers: can it compute a single update from all that it was sent?
+//! Tests whether a malicious coordinator can recover an individual update under secure aggregation.
 //!
-//! Workers are the real ones ([`worker::secure::SecureRounds`] on their disks), which accept, mask, vote, open and refuse.
-//! The coordinator has no worker that it would not deceive, and at times some on its side. It asks for whatever a
-//! [`Trick`] needs. What it knows then is worked out by elimination: each upload is an update and masks, which are told
-//! apart by their tags; masks that it shares, or of which it has shares enough, are gone. The invariant
-//! [`hidden`](super::invariants::hidden) says which combinations without a mask there may be.
+//! The workers are real ([`worker::secure::SecureRounds`] with on-disk state). The coordinator may deceive
+//! any of them, may collude with some, and sends the requests that a [`Trick`] prescribes. Gaussian
+//! elimination then determines what it has learnt. Each upload is an update plus masks, identified by their
+//! tags. Masks that the coordinator knows or can reconstruct are removed. The invariant
+//! [`hidden`](super::invariants::hidden) defines which mask-free combinations are allowed.
 //!
-//! `tests/mutations.sh` takes the rules out of the workers' code one by one, and the trick that each forbids succeeds.
+//! `tests/mutations.sh` removes the workers' checks one at a time and confirms that the matching attack then
+//! succeeds.
 
 mod friend;
 mod liar;
@@ -19,29 +20,30 @@ pub use tricks::{TRICKS, Trick};
 
 const RUN: &str = "heart-1";
 
-/// Sums of updates that the coordinator can compute, and how often each update is in them.
+/// The sums that the coordinator can compute, as updates with their coefficients.
 pub type Sums = Vec<Vec<(HiddenUpdate, i64)>>;
 
 impl Trick {
-    /// The trick of that name.
+    /// Returns the attack with this name.
     pub fn named(name: &str) -> Option<&'static Self> {
         TRICKS.iter().find(|trick| trick.name == name)
     }
 
-    /// Tries the trick; the answer is all that the coordinator can compute.
+    /// Runs the attack and returns every sum that the coordinator can compute.
     ///
     /// # Errors
-    /// If that tells one worker's update.
+    /// Fails if the sums reveal an individual update.
     pub fn run(&self, seed: u64) -> Result<Sums, String> {
         let mut liar = Liar::new(seed, self.cast);
         (self.play)(&mut liar);
         self.judge(&liar, seed)
     }
 
-    /// Tries it twice. In between all workers are put back to copies of their disks, which is more than the protocol bears.
+    /// Runs the attack twice, and restores all workers from backups in between. This exceeds what the
+    /// protocol tolerates.
     ///
     /// # Errors
-    /// If that tells one worker's update.
+    /// Fails if the sums reveal an individual update.
     pub fn run_on_copies(&self, seed: u64) -> Result<Sums, String> {
         let mut liar = Liar::new(seed, self.cast);
         (self.play)(&mut liar);

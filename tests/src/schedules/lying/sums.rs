@@ -1,26 +1,25 @@
-//! Everything that follows from masked updates by adding and taking off, worked out by elimination.
+//! Finds, by Gaussian elimination, every linear combination of masked updates in which the masks cancel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes by which a mask is recognised: two ends that have the same ones have the same mask.
+/// Identifies a mask. Two uploads with the same tag use the same mask.
 pub(super) type Tag = [u8; 16];
 
-/// Unknown part of what was sent. Masks come before updates, so that they are eliminated first.
+/// A variable in the linear system. Masks sort before updates, so that they are eliminated first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Unknown {
     Mask(Tag),
     Update(usize),
 }
 
-/// A masked update, and how often each mask lies on it.
+/// A masked update and the coefficient of each of its masks.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) update: usize,
     pub(super) masks: Vec<(Tag, i64)>,
 }
 
-/// How often each update is in a combination of what was sent that has no unknown mask: one for each that does not follow
-/// from others.
+/// Returns a basis of the combinations that contain no unknown mask, as updates with their coefficients.
 pub(super) fn bare(rows: &[Row], known: &BTreeSet<Tag>) -> Vec<Vec<(usize, i64)>> {
     let unknowns = |row: &Row| {
         let mut unknowns = BTreeMap::from([(Unknown::Update(row.update), 1)]);

@@ -1,4 +1,4 @@
-//! Ways to a single update that a coordinator may try, one for each rule that closes one.
+//! Attacks by which a coordinator might recover an individual update, one for each check that prevents one.
 
 use super::{
     friend::Friend,
@@ -6,35 +6,35 @@ use super::{
 };
 use masks::{FederationSecret, Sizes};
 
-/// A way to a single update.
+/// An attack on secure aggregation.
 #[derive(Debug, Clone, Copy)]
 pub struct Trick {
-    /// Name by which it is asked for.
+    /// Name used to select the attack.
     pub name: &'static str,
-    /// Description for people.
+    /// Human-readable description.
     pub about: &'static str,
     pub(super) cast: Cast,
     pub(super) play: fn(&mut Liar),
 }
 
 impl Trick {
-    /// Fewest updates that a sum must have, of workers that are not on the coordinator's side.
+    /// Returns the minimum number of honest updates that a sum must contain.
     pub(super) fn least(&self) -> usize {
         self.cast.least() - self.cast.colluding
     }
 }
 
-/// Five workers whose owners trust whom they see first.
+/// Five honest workers that trust keys on first use.
 const FIVE: Cast = Cast { honest: 5, colluding: 0, is_closed: false };
-/// As many of seven on the coordinator's side as the protocol bears.
+/// Seven workers, with as many colluders as the protocol tolerates.
 const SEVEN: Cast = Cast { honest: 5, colluding: 2, is_closed: true };
-/// Owners that know four others, one of whom has told the coordinator their secret.
+/// Five workers with listed keys, one of which has leaked the federation secret.
 const BETRAYED: Cast = Cast { honest: 4, colluding: 1, is_closed: true };
-/// Task of most rounds, and another one.
+/// The task used in most rounds, followed by a second task.
 const TASK: u8 = 7;
 const OTHER: u8 = 8;
 
-/// Every trick.
+/// All attacks.
 pub const TRICKS: &[Trick] = &[
     Trick {
         name: "none",
@@ -68,10 +68,10 @@ pub const TRICKS: &[Trick] = &[
     },
     Trick { name: "each", about: "another set for each helper", cast: SEVEN, play: each },
     Trick { name: "few", about: "a set of two", cast: FIVE, play: few },
-    Trick { name: "pair", about: "a circle of two", cast: FIVE, play: pair },
+    Trick { name: "pair", about: "a masking group of two", cast: FIVE, play: pair },
     Trick {
         name: "cut",
-        about: "a set without somebody's neighbours",
+        about: "a set without one worker's neighbours",
         cast: Cast { honest: 12, ..FIVE },
         play: cut,
     },
@@ -111,7 +111,7 @@ pub const TRICKS: &[Trick] = &[
     },
     Trick {
         name: "anything",
-        about: "circles, sets, restarts and lies in any order",
+        about: "masking groups, sets, restarts and lies in any order",
         cast: SEVEN,
         play: anything,
     },
@@ -129,7 +129,7 @@ fn none(liar: &mut Liar) {
     }
 }
 
-/// The circle of everybody.
+/// Creates a masking group of all workers.
 fn all(liar: &mut Liar, round: u64) -> Option<usize> {
     let mut members = liar.introductions(0..liar.count());
     members.extend(liar.friends.iter().map(Friend::introduce));
@@ -153,7 +153,7 @@ fn again_after(liar: &mut Liar, lie: Lie) {
     }
 }
 
-/// Worker 0 is in two circles of round 0. Those that have voted in the first one are not in the second.
+/// Puts worker 0 in two groups in round 0. The helpers that voted in the first group are not in the second.
 fn elsewhere(liar: &mut Liar, is_later: bool) {
     let lie = Lie::ALL[liar.roll(4)];
     for others in [1..4, 4..8] {
@@ -182,8 +182,9 @@ fn halves(liar: &mut Liar) {
     }
 }
 
-/// Every set has worker 0 and one other that is honest. Three helpers for each of them are without it, and so would give
-/// their shares of the mask that it has with worker 0.
+/// Shows each helper a different set, with worker 0 and one other honest worker. Each other worker is missing
+/// from the sets of at least three helpers, which would reveal their shares of its pairwise mask with
+/// worker 0.
 fn each(liar: &mut Liar) {
     let Some(circle) = all(liar, 0) else { return };
     let uploads = liar.collect(circle);
@@ -220,7 +221,7 @@ fn cut(liar: &mut Liar) {
     liar.open(&mut plan);
 }
 
-/// A circle of worker 0 and of friends.
+/// Creates a group in which every member except worker 0 is a colluder.
 fn surround(liar: &mut Liar, friends: Vec<Friend>) {
     let mut members = liar.introductions([0]);
     members.extend(friends.iter().map(Friend::introduce));
@@ -260,7 +261,7 @@ fn model(liar: &mut Liar) {
     let members = liar.introductions(0..5);
     let circles = [TASK, OTHER].map(|task| liar.draw(0, task, members.clone(), None));
     let [Some(circle), Some(other)] = circles else { return };
-    // It is told of its own model alone, or also of the circle that has the other one.
+    // Worker 0 trains on a different model, and is shown either the common group or one with its own task.
     let told = [circle, other][liar.roll(2)];
     let mut uploads: Vec<usize> =
         (1..5).filter_map(|worker| liar.ask_for_an_upload(worker, circle, TASK, 0)).collect();

@@ -1,5 +1,5 @@
-//! The mass of all peers at one moment, from what they have on disk: between two steps of the simulation
-//! nobody acts, so their records are one consistent cut of nodes and links.
+//! Checks conservation of push-sum mass from the peers' stored state. No host runs between two simulation
+//! steps, so the stored records form a consistent snapshot of nodes and links.
 
 use gossip::{
     Mass,
@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 type Node = Machine<f32>;
 
-/// The file that `worker::peer` writes, without its head of 16 bytes and its digest.
+/// The contents of the state file that `worker::peer` writes, without its 16-byte header and its digest.
 #[derive(Deserialize)]
 struct Record {
     _run: [u8; 32],
@@ -18,15 +18,15 @@ struct Record {
     _last_end: Option<Vec<f32>>,
 }
 
-/// All records, and every sum that was published.
+/// Every peer's stored state, and the published total mass of each epoch.
 pub(crate) struct Books {
     config: Config,
     files: Vec<PathBuf>,
     bytes: BTreeMap<usize, Vec<u8>>,
-    /// By peer.
+    /// State machines by peer index.
     pub(crate) nodes: BTreeMap<usize, Node>,
     published: Vec<(Membership, Mass)>,
-    /// Times the whole mass of an epoch was compared with its published sum.
+    /// Number of times the total mass was compared with the published sum.
     pub(crate) counted: u64,
 }
 
@@ -42,12 +42,12 @@ impl Books {
         }
     }
 
-    /// Epochs in which all agreed at some time.
+    /// Returns the number of epochs on which all members have agreed.
     pub(crate) fn epochs(&self) -> usize {
         self.published.len()
     }
 
-    /// Reads what has changed; whether anything has.
+    /// Reloads changed state files and returns whether there were any.
     fn read(&mut self) -> Result<bool, String> {
         let mut changed = false;
         for (index, file) in self.files.iter().enumerate() {
@@ -63,7 +63,7 @@ impl Books {
             let record: Record = postcard::from_bytes(body).map_err(|error| error.to_string())?;
             match Machine::resume(self.config.clone(), record.machine) {
                 Ok(node) => drop(self.nodes.insert(index, node)),
-                // An evicted incarnation, as it was when it heard of that: out of every membership.
+                // The stored state of an evicted incarnation belongs to no membership.
                 Err(_) => drop(self.nodes.remove(&index)),
             }
             self.bytes.insert(index, bytes);
@@ -72,7 +72,7 @@ impl Books {
         Ok(changed)
     }
 
-    /// Shares between two nodes that only the link has.
+    /// Returns the mass in flight from one node to another.
     fn on_link(from: &Node, to: &Node) -> Mass {
         match from.under_way(to.me()) {
             Some(transfer) if !to.has_taken(from.me(), transfer.seq) => match transfer.content {
@@ -83,8 +83,8 @@ impl Books {
         }
     }
 
-    /// Looks at the records; in each epoch in which all members agree, the mass in nodes and on links must be,
-    /// to the last bit, the sum that they published when they began to agree.
+    /// Checks the current state. If all members agree on the epoch, the mass in nodes and on links must
+    /// exactly equal the sum that they published for it.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         if !self.read()? {
             return Ok(());

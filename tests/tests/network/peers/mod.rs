@@ -1,11 +1,10 @@
-//! Ring 2 of the decentralised mode: real peers (service, ledger, failure detector, durable state, TLS) on a
-//! simulated network, under faults that a seed draws. At every moment, faults or not, the mass that peers
-//! and links have is the published one; when the faults are over, all who are left agree, and come together
-//! at the optimum.
+//! Runs real peers (service, mass accounting, failure detector, durable state and TLS) on a simulated network
+//! with seeded faults. The total mass in peers and on links must always equal the published sum. After the
+//! faults end, the remaining peers must agree and converge to the optimum.
 //!
-//! What is outside the seed, besides what `main.rs` tells of ring 2: chitchat, whose choice of whom to tell
-//! next comes from the process's randomness. So what is the same again under a seed are the faults; and where
-//! rounds wait for everybody, every model of every round, to the bit, whatever the network did.
+//! In addition to the sources of non-determinism listed in `main.rs`, chitchat picks its gossip targets with
+//! unseeded randomness. A seed therefore reproduces the faults and, if rounds wait for every peer, each
+//! round's models bit for bit.
 
 mod books;
 mod scene;
@@ -15,10 +14,10 @@ use scene::{Outcome, centre, play};
 use schedule::{FOUNDERS, Fault, KINDS, Schedule};
 use std::collections::BTreeSet;
 
-/// One seed for each way of mixing, unless `STARLING_SEEDS` is `FIRST..LAST`.
+/// One seed per mixing configuration. Override it with `STARLING_SEEDS=FIRST..LAST`.
 const SEEDS: std::ops::Range<u64> = 0..5;
-/// No parameter of any peer is further from the mean of what the peers who are left want; they want 0 to 5,
-/// times up to 1.6.
+/// Maximum distance of any parameter from the remaining peers' joint optimum. Their individual optima range
+/// from 0 to 5, scaled by up to 1.6.
 const CLOSE: f64 = 1.5;
 
 fn seeds() -> std::ops::Range<u64> {
@@ -31,7 +30,7 @@ fn sound(schedule: &Schedule) -> Outcome {
     play(schedule).unwrap_or_else(|why| panic!("{why}"))
 }
 
-/// Largest distance of a parameter from the optimum of those who are left.
+/// Returns the largest distance of any parameter from the remaining peers' joint optimum.
 fn distance(outcome: &Outcome) -> f64 {
     let wanted = outcome.models.keys().map(|peer| f64::from(centre(*peer))).sum::<f64>();
     let mean = wanted / outcome.models.len() as f64;
@@ -39,7 +38,7 @@ fn distance(outcome: &Outcome) -> f64 {
     outcome.models.values().flat_map(|model| model.iter().enumerate().map(off)).fold(0.0, f64::max)
 }
 
-/// Number of rounds that a peer did not do, up to the last one that it did.
+/// Returns the number of rounds that a peer skipped before its last completed round.
 fn left_out(outcome: &Outcome, peer: usize) -> usize {
     let done: Vec<u64> =
         outcome.rounds.keys().filter(|(of, _)| *of == peer).map(|(_, round)| *round).collect();
@@ -91,7 +90,7 @@ fn faults_that_nobody_is_given_up_for_leave_no_trace_in_any_model() {
 #[test]
 fn a_peer_that_is_cut_off_waits_for_the_network_instead_of_going_on_alone() {
     let outcome = sound(&Schedule::long(Fault::Alone, 3));
-    // The one that was under way, and the one after it, for which everything had arrived.
+    // It may finish the round in progress, and the next one if all its inputs had already arrived.
     assert!(outcome.alone <= 2, "{} rounds", outcome.alone);
     assert!(left_out(&outcome, 3) > 50, "it did the rounds of the others after them");
 }

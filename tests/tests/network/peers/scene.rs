@@ -1,4 +1,4 @@
-//! One scene: peers on a simulated network, driven until they have been calm for long enough.
+//! Runs one scenario of peers on a simulated network, until they have been free of faults for long enough.
 
 use super::{
     books::Books,
@@ -21,23 +21,24 @@ use turmoil::Sim;
 use worker::peer::{Config, ConnectionKind, Net, PeerEnvironment};
 
 const PORT: u16 = 7079;
-/// Hosts run so long before the network moves again.
+/// Duration of one simulation step.
 const TICK: Duration = Duration::from_millis(5);
-/// The mass is counted so often.
+/// Interval between checks of the total mass.
 const COUNT_MS: u64 = 25;
-/// A local run takes so long.
+/// Duration of one local training run.
 const PACE: Duration = Duration::from_millis(60);
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(40));
 const SLOW: Duration = Duration::from_secs(1);
-/// Everybody who is left has agreed and gone on so long after the last fault. Connections that hang are
-/// found after 8 s (those for vectors after 24 s), calls end after 20 s, an evicted peer comes back, and then there are the rounds.
+/// Time after the last fault by which the remaining peers must have agreed and continued. It allows for
+/// detecting hung connections (8 s, or 24 s for vectors), call timeouts (20 s), an evicted peer rejoining,
+/// and the rounds themselves.
 const BOUND_MS: u64 = 180_000;
-/// Rounds in calm, after which all must be close to each other and to the optimum.
+/// Number of fault-free rounds after which all peers must be close to each other and to the optimum.
 const CALM_ROUNDS: u64 = 120;
-/// Milliseconds since 1970 at which every scene begins.
+/// Wall-clock start of every scenario, in milliseconds since 1970.
 const WALL_MS: u64 = 1_700_000_000_000;
 
-/// How a scene ended.
+/// The result of a scenario.
 pub(crate) struct Outcome {
     /// Model of each peer.
     pub(crate) models: BTreeMap<usize, Vec<f32>>,
@@ -47,7 +48,7 @@ pub(crate) struct Outcome {
     pub(crate) alone: u64,
     pub(crate) counted: u64,
     pub(crate) epochs: usize,
-    /// Virtual time.
+    /// Virtual duration in seconds.
     pub(crate) seconds: f64,
 }
 
@@ -55,7 +56,7 @@ fn name(peer: usize) -> String {
     format!("peer-{peer}")
 }
 
-/// Weight at which the loss of a peer is least.
+/// Returns the weight value that minimises a peer's loss.
 pub(crate) fn centre(peer: usize) -> f32 {
     peer as f32
 }
@@ -70,10 +71,10 @@ struct Scene<'a> {
     leave: mpsc::UnboundedSender<SocketAddr>,
 }
 
-/// Plays a scene: to the end of its rounds, or until all have been calm for some rounds.
+/// Runs a scenario until its rounds are done, or until enough fault-free rounds have passed.
 ///
 /// # Errors
-/// What was wrong, with the schedule.
+/// Describes the failure and includes the schedule.
 pub(crate) fn play(schedule: &Schedule) -> Result<Outcome, String> {
     let dir = memory_dir();
     let mut scene = Scene::new(dir.path(), schedule)?;
@@ -136,7 +137,7 @@ impl Scene<'_> {
         (self.sim.lookup(name(peer)), PORT).into()
     }
 
-    /// A peer, as a host that may crash.
+    /// Starts a peer as a simulated host.
     fn launch(&mut self, peer: usize) -> Result<(), String> {
         let config = Config {
             name: name(peer).parse().map_err(|_| "a name")?,
@@ -183,7 +184,7 @@ impl Scene<'_> {
         self.sim.elapsed().as_millis() as u64
     }
 
-    /// One step of everybody, and a look at the books now and then.
+    /// Advances the simulation by one step, and periodically checks the total mass.
     fn step(&mut self, at: &mut u64) -> Result<(), String> {
         self.sim.step().map_err(|error| error.to_string())?;
         *at = self.now();
@@ -210,7 +211,7 @@ impl Scene<'_> {
                 {
                     alone += self.books.nodes[&step.a].round().saturating_sub(round);
                 }
-                // Whoever is gone for good does not come back from an earlier crash.
+                // Do not restart a crashed peer that has since been removed permanently.
                 if step.fault != Fault::Crash || !gone.contains(&step.a) {
                     mend(&mut self.sim, step);
                 }
@@ -258,7 +259,7 @@ impl Scene<'_> {
         nodes.map(|(peer, node)| (*peer, node.round())).collect()
     }
 
-    /// Whether all who are left know that they are all who are left.
+    /// Returns whether the remaining peers all agree on the membership.
     fn agreed(&self) -> bool {
         let up = self.schedule.survivors();
         let nodes: Vec<_> = up.iter().filter_map(|peer| self.books.nodes.get(peer)).collect();
@@ -294,7 +295,7 @@ impl Scene<'_> {
         Ok(())
     }
 
-    /// All links are as new, whichever faults of them overlapped.
+    /// Repairs every link, regardless of overlapping faults.
     fn repair(&mut self) {
         let here = FOUNDERS + usize::from(self.schedule.survivors().contains(&FOUNDERS));
         for (a, b) in (0..here).flat_map(|a| (0..a).map(move |b| (name(a), name(b)))) {
@@ -328,7 +329,7 @@ impl Scene<'_> {
     }
 }
 
-/// All pairs of founders of which one is on the one side.
+/// Calls `each` for every pair of initial peers on opposite sides of the partition.
 fn across(step: Step, mut each: impl FnMut(String, String)) {
     let inside = |peer: usize| if step.fault == Fault::Alone { peer == step.a } else { peer < step.b };
     for (a, b) in (0..FOUNDERS).flat_map(|a| (0..FOUNDERS).map(move |b| (a, b))) {
@@ -351,7 +352,7 @@ fn mend(sim: &mut Sim<'_>, step: Step) {
     }
 }
 
-/// Asks whoever it is told to ask to leave, until it was heard.
+/// Sends a leave request to each address from `asked`, retrying until it is acknowledged.
 async fn operate(
     identity: PathBuf,
     asked: Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<SocketAddr>>>,

@@ -1,21 +1,21 @@
-//! Faults between peers, drawn from a seed: data, so that it can be printed and played again.
+//! Seeded fault schedules for peers. A schedule is plain data, so it can be printed and replayed.
 
 use algorithms::seed;
 use std::{collections::BTreeSet, fmt};
 
-/// Peers that begin the run; one more may join.
+/// Number of peers that start the run. One more may join later.
 pub(crate) const FOUNDERS: usize = 5;
-/// Faults begin before this moment.
+/// All faults start before this time.
 const SAFETY_MS: u64 = 22_000;
-/// A peer that cannot be reached is given up after so many seconds.
+/// Seconds after which an unreachable peer is evicted.
 const EVICT_S: f64 = 3.0;
 
 /// One kind of fault, of one peer or of two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
-    /// Nothing passes between two peers.
+    /// All traffic between two peers is dropped.
     Cut,
-    /// Nothing passes from the one to the other.
+    /// Traffic from one peer to another is dropped.
     Mute,
     /// Messages between two peers wait until the fault is over.
     Hold,
@@ -23,15 +23,15 @@ pub(crate) enum Fault {
     Slow,
     /// A peer is cut off from all others.
     Alone,
-    /// The peers fall apart into two sides, long enough to give each other up.
+    /// The network splits in two, long enough for each side to evict the other.
     Sides,
-    /// The process is gone, and starts again with its state when the fault is over.
+    /// The peer crashes, and restarts with its state when the fault ends.
     Crash,
-    /// The process is gone for good.
+    /// The peer crashes permanently.
     Gone,
     /// A late peer joins.
     Join,
-    /// A peer leaves in good order.
+    /// A peer leaves gracefully.
     Leave,
 }
 
@@ -52,13 +52,13 @@ pub(crate) const KINDS: [Fault; 10] = [
 /// A fault with its time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Step {
-    /// Virtual milliseconds after everybody has begun.
+    /// Start time, in virtual milliseconds after all peers have started.
     pub(crate) from: u64,
-    /// When it is over.
+    /// End time, on the same clock.
     pub(crate) until: u64,
     /// The peer.
     pub(crate) a: usize,
-    /// The other peer, for faults of two; the first of the second side for [`Fault::Sides`].
+    /// The second peer of a link fault. For [`Fault::Sides`], the first peer of the second side.
     pub(crate) b: usize,
     /// The fault.
     pub(crate) fault: Fault,
@@ -71,7 +71,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// How peers mix: algorithm, graph, barrier.
+/// Mixing configurations: algorithm, topology and barrier.
 const WAYS: [(&str, &str, &str); 5] = [
     ("sgp", "one-peer-exponential", "synchronous"),
     ("sgp", "static-exponential", "asynchronous"),
@@ -80,7 +80,7 @@ const WAYS: [(&str, &str, &str); 5] = [
     ("sgp", "base-graph", "synchronous"),
 ];
 
-/// A scene: everything that differs between two of them.
+/// The parameters and faults that define one scenario.
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule {
     pub(crate) seed: u64,
@@ -112,10 +112,10 @@ impl Dice {
 }
 
 impl Schedule {
-    /// The scene of a seed: two rows of faults, each one after the other.
+    /// Generates the schedule for a seed, with two overlapping sequences of faults.
     pub(crate) fn of(seed: u64) -> Self {
         let mut steps = Vec::new();
-        // Whoever is gone or leaves is not crashed again; three are always left.
+        // A peer that has left is not crashed again, and at least three peers always remain.
         let mut staying: Vec<usize> = (0..FOUNDERS).collect();
         let mut joined = false;
         for row in 0..2 {
@@ -149,8 +149,8 @@ impl Schedule {
         Self { seed, way, steps, rounds: 1_000_000, evict_after_s: EVICT_S }
     }
 
-    /// Faults that are over before anybody is suspected: rounds wait for everybody, and what comes out must be
-    /// what a calm run gives.
+    /// Generates faults that end before any peer is suspected. Rounds wait for every peer, so the result must
+    /// match a fault-free run.
     pub(crate) fn gentle(seed: u64) -> Self {
         let mut dice = Dice::new(seed, "gentle", 0);
         let mut steps = Vec::new();
@@ -168,18 +168,18 @@ impl Schedule {
         Self { seed, way, steps, rounds: 40, evict_after_s: 600.0 }
     }
 
-    /// One fault that lasts for much longer than others are waited for, and for which nobody is given up.
+    /// Generates a single fault that lasts far longer than peers wait for each other, but causes no eviction.
     pub(crate) fn long(fault: Fault, peer: usize) -> Self {
         let step = Step { from: 1_000, until: 21_000, a: peer, b: peer, fault };
         Self { seed: 1, way: 0, steps: vec![step], rounds: 300, evict_after_s: 600.0 }
     }
 
-    /// The same run undisturbed.
+    /// Returns the same schedule without faults.
     pub(crate) fn calm(&self) -> Self {
         Self { steps: Vec::new(), ..self.clone() }
     }
 
-    /// Peers that are there in the end.
+    /// Returns the peers that remain at the end.
     pub(crate) fn survivors(&self) -> BTreeSet<usize> {
         let mut up: BTreeSet<usize> = (0..FOUNDERS).collect();
         for step in &self.steps {
