@@ -190,7 +190,7 @@ async fn serve_until(
     let mut access = Access::open(&config, Arc::clone(&store), clock).map_err(ServeError::Identity)?;
     access.is_relay = above.is_some();
     let access = Arc::new(access);
-    store.access().note(Note::own(Action::Started, env!("CARGO_PKG_VERSION")), Clock::unix_ms())?;
+    store.access().note(Note::own(Action::Started, proto::build_info::version()), Clock::unix_ms())?;
     if let Some(at) = take_copied(&store)? {
         let made = page::table::instant(at / 1000);
         tracing::warn!(
@@ -256,7 +256,7 @@ async fn serve_until(
     service.tasks.close();
     let drained = tokio::time::timeout(GRACE, async { tokio::join!(serving, service.tasks.wait()) }).await;
     if let Err(error) =
-        store.access().note(Note::own(Action::Stopped, env!("CARGO_PKG_VERSION")), Clock::unix_ms())
+        store.access().note(Note::own(Action::Stopped, proto::build_info::version()), Clock::unix_ms())
     {
         tracing::error!(%error, "the audit log could not be written");
     }

@@ -156,7 +156,7 @@ fn mistakes_are_said_before_the_run() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let submit = format!("run submit run.toml --coordinator http://{}", listener.local_addr().unwrap());
     for (from, to, want) in [
-        ("rules.py:Leash", "rules.py:Leish", "there is no rule `Leish`, only Momentum"),
+        ("rules.py:Leash", "rules.py:Leish", "there is no rule `Leish`; the file defines Momentum"),
         ("rules.py:Leash", "idea.py:A", "idea.py:A: `own.drfit` is read, but there is only `drift`"),
         ("rules.py:Leash", "none.py:A", "there is no file"),
         ("rules.py:Leash", "rules.py", "expected FILE.py:CLASS"),

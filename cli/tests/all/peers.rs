@@ -291,7 +291,7 @@ fn each_peer_pays_for_its_own_changes_and_tells_nothing_else() {
     let mut again = starling(&["peer", "--config", text(&fleet.path("peer-2.toml"))]);
     let output = again.output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("each must noise its own change"), "{said}");
+    assert!(!output.status.success() && said.contains("each must add noise to its own update"), "{said}");
 }
 
 /// Retransmissions are kept rare, because the test counts bytes and a busy machine responds late.

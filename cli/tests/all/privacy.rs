@@ -256,7 +256,7 @@ fn quantiles_and_metrics_are_paid_for_and_told_again_like_counts() {
     assert!((0.0..=1.0).contains(&accuracy) && (1.5..4.0).contains(&loss), "{metrics}");
     let again = json(&ask("--name m --what metrics --up-to 10"));
     assert!(again["paid"] == false && again["values"] == metrics["values"], "{again}");
-    assert_fails(&ask("--name m --what metrics --up-to 9"), 64, &["`m` was drawn as", "up_to:10"]);
+    assert_fails(&ask("--name m --what metrics --up-to 9"), 64, &["`m` was already released as", "up_to:10"]);
     let first = metrics["epsilon"].as_f64().unwrap();
     let losses =
         json(&ask("--name l --what quantiles --of loss --quantiles 0.1,0.5,0.9 --up-to 8 --bins 400"));

@@ -162,7 +162,7 @@ fn points_run_side_by_side_and_stop_in_time() {
         let stopped = starling(path, "simulate run.toml --examples 400 --out side --time-limit 0 --json");
         let said = String::from_utf8_lossy(&stopped.stderr).into_owned();
         assert_eq!(stopped.status.code(), Some(75), "{said}");
-        assert!(said.contains("0 of 4 points"), "{said}");
+        assert!(said.contains("0 of 4 trials"), "{said}");
     }
     let side =
         json(&starling(path, "simulate run.toml --examples 400 --out side --parallel 3 --threads 3 --json"));

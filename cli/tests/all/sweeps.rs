@@ -129,7 +129,7 @@ fn points_that_fail_keep_no_other_from_running() {
     let output = starling(path, line);
     let told = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{told}");
-    let (_, end) = told.split_once("error: 2 of 4 points failed").expect("the sum at the end");
+    let (_, end) = told.split_once("error: 2 of 4 trials failed").expect("the sum at the end");
     assert!(
         end.contains("every worker declined or was rejected") && end.contains("\n    algorithm=scaffold,lr="),
         "{end}"
@@ -194,7 +194,7 @@ fn a_simulation_whose_results_could_not_be_written_goes_on_from_its_checkpoint()
         let blocked = starling(path, &format!("{simulate} blocked"));
         let said = String::from_utf8_lossy(&blocked.stderr);
         assert_eq!(blocked.status.code(), Some(73), "{settings}");
-        assert!(said.contains("model.safetensors") && said.contains("same command to go on"), "{said}");
+        assert!(said.contains("model.safetensors") && said.contains("same command to resume"), "{said}");
 
         std::fs::remove_dir(obstacle).unwrap();
         let resumed = json(&starling(path, &format!("{simulate} blocked")));

@@ -54,7 +54,7 @@ impl Looks {
         let fleet = self.service.fleet();
         let (serving, trouble) = self.service.parts.health.told();
         Site {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: proto::build_info::version().to_owned(),
             serving,
             trouble,
             fleet: fleet.census(),

@@ -176,8 +176,8 @@ async fn what_cannot_be_trained_again_is_refused_by_name() {
     let strict = federation.operator.submit(&bowls(1, "min_updates=2\n")).await;
     federation.operator.finished(&strict).await;
     for (run, worker, want) in [
-        (&first, "w7", "`w7` was never counted in run `bowls-1`, which has counted w0, w1"),
-        (&heir, "w1", "began with the model of run `bowls-1`"),
+        (&first, "w7", "`w7` never contributed to run `bowls-1`, whose contributors are w0, w1"),
+        (&heir, "w1", "started from the model of run `bowls-1`"),
         (&strict, "w1", "needs 2 updates in each round (`cohort.min_updates`), and without `w1` it has 1"),
         (&"none-9".to_owned(), "w1", "no run `none-9`"),
     ] {

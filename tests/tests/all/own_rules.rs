@@ -226,7 +226,7 @@ fn what_does_not_fit_is_refused_as_for_rules_of_the_program() {
     for (rest, fits, others) in [
         (median, vec!["Momentum", "Leash", "SparseMoves"], "exact mean of its clients' states"),
         (client, vec!["Momentum", "LocalAdam"], "cannot be private"),
-        (buffered, vec!["Momentum", "SparseMoves"], "its workers keep state"),
+        (buffered, vec!["Momentum", "SparseMoves"], "its client state"),
     ] {
         for rule in fits.into_iter().chain(["Scaffold"]) {
             let text = spec(rule, rest).replace("\nsize = 2\n", "\n");
@@ -260,6 +260,6 @@ fn what_does_not_fit_is_refused_as_for_rules_of_the_program() {
     });
     let error = hidden.check_own_loop().unwrap_err().to_string();
     assert!(error.contains("corrects each local step"), "`scale` is 1 while `v` is small: {error}");
-    assert!(momentum("LocalAdam").unwrap_err().contains("has a step of its own"));
+    assert!(momentum("LocalAdam").unwrap_err().contains("has its own local update rule"));
     assert!(momentum("Leash").unwrap_err().contains("steps and learning rate"));
 }

@@ -115,7 +115,7 @@ async fn what_runs_under_way_will_spend_is_not_promised_twice() {
     operator.watch(&first, RunEvent::is_last).await;
     let loose = operator.submit(&spec("loose", 1)).await;
     let refused = operator.refused(&strict("second", 10)).await;
-    assert!(refused.contains(&format!("`{loose}` (1 rounds)")), "{refused}");
+    assert!(refused.contains(&format!("`{loose}` (1 round)")), "{refused}");
     operator.control(&loose, RunCommand::Cancel).await;
     operator.watch(&loose, RunEvent::is_last).await;
     operator.submit(&strict("second", 10)).await;
@@ -221,7 +221,7 @@ async fn dp_ftrl_pays_for_the_whole_run_before_the_first_round() {
     let whole = report::epsilon(journal.ledger(), 1e-5, 1).epsilon;
     assert!(whole <= 4.0 && shown.iter().all(|line| line.epsilon == Some(whole)), "{whole} {shown:?}");
     let refused = federation.operator.refused(&spec).await;
-    assert!(refused.contains("pays for all its rounds before the first"), "{refused}");
+    assert!(refused.contains("charges the budget for all its rounds in advance"), "{refused}");
 }
 
 fn shared(name: &str, rounds: u64, law: &str) -> String {

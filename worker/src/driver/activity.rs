@@ -58,7 +58,7 @@ impl Activity {
     pub(super) fn metrics(&self, connected: bool) -> String {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         metrics::of_worker(&view::Worker {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: proto::build_info::version().to_owned(),
             connected,
             sessions: count(&self.sessions),
             jobs: vec![("train", count(&self.trainings)), ("evaluate", count(&self.evaluations))],

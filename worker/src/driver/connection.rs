@@ -84,7 +84,7 @@ pub(super) fn wire(
             protocol_version: PROTOCOL_VERSION,
             capabilities: capabilities(config),
             worker: config.name.to_string(),
-            program: concat!("starling ", env!("CARGO_PKG_VERSION")).to_owned(),
+            program: format!("starling {}", proto::build_info::version()),
             datasets: config.datasets.keys().cloned().collect(),
             models: models.to_vec(),
             described: described.needy.clone(),

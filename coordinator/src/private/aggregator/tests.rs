@@ -140,7 +140,7 @@ fn rules_that_make_no_sense_under_noise_are_refused_by_name() {
     };
     assert!(refuse(|spec| spec.evaluation.federated = true).contains("evaluation.federated"));
     assert!(refuse(|spec| spec.cohort.population = None).contains("cohort.population"));
-    assert!(refuse(|spec| spec.cohort.size = Some(3)).contains("`privacy.sampling` draws the cohort"));
+    assert!(refuse(|spec| spec.cohort.size = Some(3)).contains("`privacy.sampling` selects the cohort"));
     assert!(refuse(|spec| spec.cohort.min_updates = 2).contains("min_updates"));
     let weighting =
         |spec: &mut RunSpec| drop(spec.algorithm.params.insert("weighting".into(), "examples".into()));
@@ -207,7 +207,7 @@ fn a_run_file_that_would_release_too_little_noise_is_refused() {
     };
     assert!(text(&|spec| spec.cohort.min_updates = 2).contains("2 is below `privacy.least_shares`, 3"));
     assert!(
-        text(&|spec| spec.cohort.population = Some(3)).contains("a cohort of 3 has never so many updates")
+        text(&|spec| spec.cohort.population = Some(3)).contains("a cohort of 3 can never provide this many updates")
     );
     assert!(text(&|spec| spec.vetting.max_norm = Some(10.0)).contains("vetting.max_norm"));
 }

@@ -1,6 +1,6 @@
 //! A-FedPD: absent workers receive a virtual dual update from the mean of the participating workers, so that
 //! the duals do not drift from the model (Sun et al., "A-FedPD: Aligning Dual-Drift is All Federated
-//! Primal-Dual Learning Needs", 2024). The implementation in `parts/aligned.rs` does no work for absent
+//! Primal-Dual Learning Needs", 2024). The implementation in `parts/aligned_duals.rs` does no work for absent
 //! workers.
 //!
 //! Traffic: 2d down (3d for a returning worker), d up. Client state: λ_i (d), which must survive restarts.

@@ -1,5 +1,5 @@
 //! FedADMM: FedPD with partial participation. Workers contribute dual-corrected models (see
-//! `parts/amended.rs`).
+//! `parts/primal_dual.rs`).
 //!
 //! * `form = "mean"` (default): the server averages the corrected models of the round's workers (Wang,
 //!   Marella and Anderson, "FedADMM: A Federated Primal-Dual Algorithm Allowing Partial Participation",

@@ -1,5 +1,5 @@
 //! FedDyn: a dynamic regulariser aligns the local optima with the global optimum (Acar et al., "Federated
-//! Learning Based on Dynamic Regularization", 2021, Algorithm 1). See `parts/dynamic.rs`.
+//! Learning Based on Dynamic Regularization", 2021, Algorithm 1). See `parts/dynamic_regulariser.rs`.
 //!
 //! Traffic: d down, d up. Client state: h_i (d), which must survive restarts. Server state: w, H (2d). `prox
 //! = 0` is rejected: it is *not* FedAvg, because the server would still add H.

@@ -1,7 +1,7 @@
 //! FedLESAM: sharpness-aware minimisation with one gradient per step. The ascent direction is estimated from
 //! the difference between the previous and the current model that a worker received (Fan et al., "Locally
 //! Estimated Global Perturbations are Better than Local Perturbations for Federated Sharpness-aware
-//! Minimization", 2024). `parts/estimated.rs` lists how the authors' code differs.
+//! Minimization", 2024). `parts/estimated_perturbation.rs` lists how the authors' code differs.
 //!
 //! Traffic: d down, d up. Client state: the previously received model (d). Losing it only skips the
 //! perturbation for one round. Server state: w. With `rho = 0` it is exactly FedAvg.

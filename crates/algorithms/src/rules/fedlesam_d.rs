@@ -1,7 +1,7 @@
 //! FedLESAM-D: FedDyn with FedLESAM's perturbation, which needs one gradient per step. The ascent direction
 //! is estimated from the difference between the previous and the current model that a worker received (Fan et
 //! al., "Locally Estimated Global Perturbations are Better than Local Perturbations for Federated
-//! Sharpness-aware Minimization", 2024). `parts/estimated.rs` lists how the authors' code differs.
+//! Sharpness-aware Minimization", 2024). `parts/estimated_perturbation.rs` lists how the authors' code differs.
 //!
 //! Traffic: d down, d up. Client state: the previously received model and h_i (2d), of which h_i must survive
 //! restarts. Server state: w, H (2d). With `rho = 0` it is exactly FedDyn.

@@ -1,7 +1,7 @@
 //! FedLESAM-S: SCAFFOLD with FedLESAM's perturbation, which needs one gradient per step. The ascent direction
 //! is estimated from the difference between the previous and the current model that a worker received (Fan et
 //! al., "Locally Estimated Global Perturbations are Better than Local Perturbations for Federated
-//! Sharpness-aware Minimization", 2024). `parts/estimated.rs` lists how the authors' code differs.
+//! Sharpness-aware Minimization", 2024). `parts/estimated_perturbation.rs` lists how the authors' code differs.
 //!
 //! Traffic: 2d down, d up. Client state: the previously received model and c_i (2d), of which c_i must
 //! survive restarts. Server state: w, c (2d). With `rho = 0` it is exactly SCAFFOLD.

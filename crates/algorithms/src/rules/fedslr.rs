@@ -2,7 +2,7 @@
 //! (Huang, Shen, Sun, Lin and Tao, "Fusion of Global and Local Knowledge for Personalized Federated
 //! Learning", 2023).
 //!
-//! Stage 1 is FedDyn's local training (`parts/dynamic.rs`) with λ = `prox`, which is the paper's 1/η_g. The
+//! Stage 1 is FedDyn's local training (`parts/dynamic_regulariser.rs`) with λ = `prox`, which is the paper's 1/η_g. The
 //! server then shrinks the singular values of each layer by τ = `rank_threshold` / `prox`
 //! (`parts/low_rank.rs`) and sends low-rank layers as factors.
 //!

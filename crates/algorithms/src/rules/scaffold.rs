@@ -1,5 +1,5 @@
 //! SCAFFOLD: control variates correct client drift (Karimireddy et al., "SCAFFOLD: Stochastic Controlled
-//! Averaging for Federated Learning", 2020, Algorithm 1, option II). See `parts/control.rs`.
+//! Averaging for Federated Learning", 2020, Algorithm 1, option II). See `parts/control_variates.rs`.
 //!
 //! Traffic: 2d down, d up. Client state: c_i (d), which must survive restarts, because a lost c_i permanently
 //! biases the result. Server state: w, c (2d). The mean of all c_i always equals c.

@@ -269,7 +269,7 @@ fn the_manual_lists_every_metric_and_no_other() {
     let told: BTreeSet<String> = types
         .map(|(name, kind)| if kind == "counter" { format!("{name}_total") } else { name.to_owned() })
         .collect();
-    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/operations.md");
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
     let manual = std::fs::read_to_string(manual).unwrap();
     let words = manual.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let listed = words.filter(|word| word.starts_with("starling_") || word.starts_with("process_"));

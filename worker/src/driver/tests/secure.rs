@@ -78,7 +78,7 @@ async fn an_update_of_another_model_stays_where_it_is() {
     session.order(Order::Assignment(assignment)).await;
     session.order(Order::Mask(members)).await;
     let Body::Decline(decline) = session.hear().await else { panic!("not declined") };
-    assert!(decline.detail.contains("trained on something else"), "{}", decline.detail);
+    assert!(decline.detail.contains("names a different task"), "{}", decline.detail);
     assert!(coordinator.state().offers.is_empty());
     worker.stop().await;
 }
